@@ -37,7 +37,7 @@ class DescribedField(NamedTuple):
     bits: Bits | None = None
 
     @classmethod
-    def from_json(cls, members: list[Any]) -> "DescribedField":
+    def from_json(cls, members: list[Any]) -> DescribedField:
         """Rebuild a field from the output of `as_json`."""
         name, path, *others = members
         field = cls(name, as_paths(path), *others)
@@ -88,7 +88,7 @@ class TimeKeys(NamedTuple):
     readings: str | None
 
     @classmethod
-    def from_json(cls, members: list[Any]) -> "TimeKeys":
+    def from_json(cls, members: list[Any]) -> TimeKeys:
         path, *others = members
         return cls(None if path is None else as_paths(path), *others)
 
@@ -117,7 +117,7 @@ class Description(NamedTuple):
     by_arrival: bool = False  # `alarm_time: arrival`: alarms and current values ignore the timestamps
 
     @classmethod
-    def from_json(cls, members: dict[str, Any]) -> "Description":
+    def from_json(cls, members: dict[str, Any]) -> Description:
         """Rebuild a description from the output of `as_json`. Raises TypeError or KeyError for other input."""
         fields = tuple(map(DescribedField.from_json, members["fields"]))
         earlier = tuple(EarlierKeys(TimeKeys.from_json(keys), end) for keys, end in members.get("earlier", ()))
@@ -136,7 +136,7 @@ class Description(NamedTuple):
         return members
 
     @classmethod
-    def from_stored(cls, members: dict[str, Any]) -> "Description":
+    def from_stored(cls, members: dict[str, Any]) -> Description:
         """Rebuild a description from an object that has the members of `as_stored`."""
         plain = cls.from_json(members["description"])
         added = members.get("add", {})
@@ -169,7 +169,7 @@ class Description(NamedTuple):
         """The log offset at which the current timestamp settings took effect; 0 if there are no `earlier` settings."""
         return self.earlier[-1].end if self.earlier else 0
 
-    def replacing(self, before: "Description", stored: range) -> "Description":
+    def replacing(self, before: Description, stored: range) -> Description:
         """Return this description with `earlier` updated for a configuration change from `before`.
 
         `stored` is the log's current offset range. If the timestamp settings changed, the old ones are appended to
@@ -181,7 +181,7 @@ class Description(NamedTuple):
         earlier = *before.earlier, EarlierKeys(before.time_keys, stored.stop)
         return self._replace(earlier=tuple(one for one in earlier if one.end > stored.start))
 
-    def timed_by(self, time_field: str | None) -> "Description":
+    def timed_by(self, time_field: str | None) -> Description:
         """Return the description with `time_field` overridden, as an API request may ask. None means no override.
 
         `time_format` is cleared, because it applies only to the configured time field.

@@ -12,8 +12,6 @@ contain a topic or a client id.
 Each broker has its own `Tasks`, as `core.tasks`. Only the thread of the event loop uses it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager

@@ -45,7 +45,7 @@ class Failback:
             reader, writer = await open_tcp(self._section.addresses[0], self._section, self._handshake.timeout_s)
             with closing(writer):
                 return await _waits_for_client(reader)
-        except (OSError, HighwayError):
+        except OSError, HighwayError:
             return False
 
 

@@ -75,7 +75,7 @@ class ReadAhead:
         """Return the held messages that the other broker won't send again on another connection."""
         return [packet for packet in self._held if isinstance(packet, PublishPacket) and not packet.qos]
 
-    async def hand_over(self, replaced: "ReadAhead | None" = None) -> None:
+    async def hand_over(self, replaced: ReadAhead | None = None) -> None:
         """Stop reading, and let `connection.packets` start with the held packets, after those of `replaced`."""
         await self.stop()
         packets: deque[Packet] = deque()

@@ -5,8 +5,6 @@ each name to its value. Load averages are computed like mosquitto's: an exponent
 minutes of a rate per minute. Messages on `$SYS` topics are never stored.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable

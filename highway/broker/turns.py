@@ -238,7 +238,7 @@ class ReadSlots:
 
 
 @coroutine
-def let_others_run() -> Generator[None, object, None]:
+def let_others_run() -> Generator[None, object]:
     """Give the other lookups a turn. Only a lookup may await this."""
     yield
 

@@ -51,7 +51,7 @@ class OffsetSet:
         """Return the number of offsets in [`start`, `end`)."""
         return sum(bits.bit_count() for _, bits in self._within(start, end))
 
-    def between(self, start: int, end: int) -> "OffsetSet":
+    def between(self, start: int, end: int) -> OffsetSet:
         """Return a new set with the offsets in [`start`, `end`)."""
         part = OffsetSet()
         for page, bits in self._within(start, end):
@@ -70,7 +70,7 @@ class OffsetSet:
         self._set(page, self._bits.get(page, 0) | bits)
         self._reasons[page] = reason
 
-    def move_to(self, other: "OffsetSet", *, except_for: "OffsetSet | None" = None) -> None:
+    def move_to(self, other: OffsetSet, *, except_for: OffsetSet | None = None) -> None:
         """Move all offsets to another set, except those in `except_for`."""
         staying = {} if except_for is None else except_for._bits  # noqa: SLF001  the same class
         for page in list(self._pages):

@@ -51,7 +51,7 @@ def delete_abandoned(parent: Path) -> dict[Path, OSError]:
             if _is_copy(folder):
                 with _deleted_afterwards(folder):
                     pass
-        except (BlockingIOError, FileNotFoundError):
+        except BlockingIOError, FileNotFoundError:
             continue  # another command is using it, or has just deleted it
         except OSError as error:
             errors[folder] = error

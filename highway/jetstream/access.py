@@ -1,7 +1,5 @@
 """TLS and credentials for the NATS servers."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from base64 import b32decode, b64encode

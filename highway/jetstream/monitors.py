@@ -75,5 +75,5 @@ class MonitorClient:
             config = found["jetstream"].get("config") or get("jsz")["config"]
             answer = {"name": found["server_name"], "config": config, "stats": stats, "is_open": takes_anyone(found)}
             return answer if config.get("max_storage") else None
-        except (OSError, ValueError, KeyError, HTTPException):
+        except OSError, ValueError, KeyError, HTTPException:
             return None

@@ -4,8 +4,6 @@ A "raw" property block is the encoded properties without their length. The broke
 to `Properties` only where it needs a value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from functools import lru_cache
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 The codec is in `properties.py`. This part is separate, because mypyc can't compile enums whose members have attributes.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Sequence
 from typing import Any, Generic, Self, TypeVar

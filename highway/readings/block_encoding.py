@@ -45,7 +45,7 @@ class _Part(NamedTuple):
     rows: Sequence[int]  # the ascending indexes of these readings in the block
     values: Sequence[Any]
 
-    def where(self, wanted: Sequence[bool]) -> "_Part":
+    def where(self, wanted: Sequence[bool]) -> _Part:
         return _Part(self.keys, list(compress(self.rows, wanted)), list(compress(self.values, wanted)))
 
 
@@ -203,7 +203,7 @@ def _scaled(values: Sequence[float], divisor: int) -> Steps[list[int] | None]:
         some = list(values[len(integers) : len(integers) + (_STEP_VALUES if integers else _SAMPLE)])
         try:
             rounded = list(map(float.__round__, map(mul, some, repeat(float(divisor)))))
-        except (OverflowError, ValueError):  # infinite, or NaN
+        except OverflowError, ValueError:  # infinite, or NaN
             return None
         if list(map(truediv, rounded, repeat(divisor))) != some:
             return None
@@ -228,7 +228,7 @@ def _differences(integers: Sequence[int], digits: int) -> Steps[tuple[list[Any],
     return [DECIMALS, digits, differences.itemsize, integers[0], step], differences.tobytes()
 
 
-def _narrowest(integers: list[int]) -> "array[int]":
+def _narrowest(integers: list[int]) -> array[int]:
     *narrow, widest = TYPECODES.values()
     for typecode in narrow:
         try:
@@ -244,7 +244,7 @@ def _json_items(values: Sequence[Any], *, is_nested: bool) -> str:
         text = _to_json(values)
         if is_nested:
             from_json(text)  # raises ValueError if the nesting is too deep to be read back
-    except (RecursionError, ValueError):
+    except RecursionError, ValueError:
         text = _to_json(_cut(list(values), _MAX_JSON_DEPTH))
     return text[1:-1]
 

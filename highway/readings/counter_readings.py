@@ -50,7 +50,7 @@ class PackedReadings:
         try:
             self.values.extend(values)
         # Switch from exact integers to floats at the first value that isn't a 64-bit integer.
-        except (TypeError, OverflowError):
+        except TypeError, OverflowError:
             self.values = array("d", [*self.values[:count], *values])
 
     def use_floats(self) -> None:

@@ -62,7 +62,7 @@ class Coverage(NamedTuple):
         after = range(max(offsets.start, self.messages.stop), offsets.stop)
         return [part for part in (before, after) if part]
 
-    def until(self, span: Span) -> "Coverage":
+    def until(self, span: Span) -> Coverage:
         """Return the coverage cut off at the start of `span`."""
         return self._replace(
             blocks=range(self.blocks.start, span.first_block),
@@ -70,7 +70,7 @@ class Coverage(NamedTuple):
             whole_spans=tuple(one for one in self.whole_spans if one.start < span.start),
         )
 
-    def below(self, offset: int) -> "Coverage":
+    def below(self, offset: int) -> Coverage:
         """Return the coverage without any span that has messages at or after `offset`.
 
         The log must still have `offset`.
@@ -80,7 +80,7 @@ class Coverage(NamedTuple):
         spans = [span for span in (self.cut_span, *self.whole_spans) if span is not None and span.start <= offset]
         return self.until(spans[-1]) if spans else Coverage()
 
-    def preferring_messages(self) -> "Coverage":
+    def preferring_messages(self) -> Coverage:
         """Return the coverage without `whole_spans`, for a reader that needs message details which blocks lack.
 
         The log may still have some of the messages that stay covered, because retention can stop in the middle of a

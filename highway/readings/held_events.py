@@ -27,15 +27,15 @@ Event: TypeAlias = tuple[int, int, float]  # Unix time in ms, flags, and the val
 class Events(NamedTuple):
     """Events as columns, sorted by time. Each takes 17 bytes."""
 
-    times: "array[int]"
+    times: array[int]
     flags: bytearray
-    values: "array[float]"
+    values: array[float]
 
     @classmethod
-    def of_one(cls, time_ms: int, flags: int, value: float) -> "Events":
+    def of_one(cls, time_ms: int, flags: int, value: float) -> Events:
         return cls(array("q", [time_ms]), bytearray([flags]), array("d", [value]))
 
-    def split(self, row: int) -> tuple["Events", "Events"]:
+    def split(self, row: int) -> tuple[Events, Events]:
         """Return the events before `row`, and the others."""
         times, flags, values = self
         return Events(times[:row], flags[:row], values[:row]), Events(times[row:], flags[row:], values[row:])
@@ -43,7 +43,7 @@ class Events(NamedTuple):
     def rows(self) -> Iterator[Event]:
         return zip(self.times, self.flags, self.values, strict=True)
 
-    def extend(self, later: "Events") -> None:
+    def extend(self, later: Events) -> None:
         self.times.extend(later.times)
         self.flags.extend(later.flags)
         self.values.extend(later.values)

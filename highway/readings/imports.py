@@ -40,7 +40,7 @@ class Replacement(NamedTuple):
         return _REPLACEMENT + self.file_id + _PERIOD.pack(*self.period)
 
     @classmethod
-    def decode(cls, payload: bytes) -> "Replacement":
+    def decode(cls, payload: bytes) -> Replacement:
         return cls(file_id_of(payload), Period(*_PERIOD.unpack(payload[_BODY_AT:])))
 
     def spared(self, file_id: bytes, run: Run) -> list[Run]:

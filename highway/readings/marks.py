@@ -66,7 +66,7 @@ class Mark(NamedTuple):
         return json.dumps(members, separators=(",", ":")).encode()
 
     @classmethod
-    def decode(cls, payload: bytes, offset: int) -> "Mark":
+    def decode(cls, payload: bytes, offset: int) -> Mark:
         """Parse the mark that is stored at `offset`. Raises UnreadableBlockError."""
         try:
             version, *members = json.loads(payload)

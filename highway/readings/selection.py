@@ -43,7 +43,7 @@ class Period(NamedTuple):
     until_ms: int = NO_END
 
     @classmethod
-    def between(cls, start: From, end: From) -> "Period":
+    def between(cls, start: From, end: From) -> Period:
         """Return the period between two log positions. A position that isn't a time leaves that side unbounded."""
         return cls(
             start.value if start.kind is FromKind.TIME else 0, end.value if end.kind is FromKind.TIME else NO_END

@@ -1,7 +1,5 @@
 """Open the configured storage engine."""
 
-from __future__ import annotations
-
 import json
 import logging
 import secrets

@@ -153,5 +153,5 @@ def _seconds_of(date: str) -> float:
     try:
         parts = parsedate_tz(date)
         return 0 if parts is None else mktime_tz(parts)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return 0

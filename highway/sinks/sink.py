@@ -57,7 +57,7 @@ class Rejections(NamedTuple):
     last_ms: int = 0
     has_written: bool = False  # whether the sink has ever written a message; releases up to 0.5.0 did not store this
 
-    def plus(self, count: int, now_ms: int) -> "Rejections":
+    def plus(self, count: int, now_ms: int) -> Rejections:
         return self._replace(messages=self.messages + count, first_ms=self.first_ms or now_ms, last_ms=now_ms)
 
 

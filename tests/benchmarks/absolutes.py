@@ -14,8 +14,6 @@ disk         bytes on the disk for each of a million readings, before and after 
 restart      seconds until the broker is ready after `kill -9` in full traffic, with 10 GB stored in sparse files
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import shutil

@@ -10,8 +10,6 @@ With `--new-rule` as well, the entry has `only_changes`, and gets a second rule 
 held value of every topic meanwhile, and the delay may be 2 s.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -4,8 +4,6 @@ The first table compares a reading's CPU time with JSON's. The second has the ti
 takes. The exit code is 1 if a figure exceeds its limit.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import multiprocessing

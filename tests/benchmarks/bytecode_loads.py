@@ -3,8 +3,6 @@
 The preparation runs the same work once, or creates the sessions. What happens only once is therefore not counted.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

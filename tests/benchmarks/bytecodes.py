@@ -4,8 +4,6 @@ Each load gets a new `highway serve` with access rules and the durability BALANC
 counts vary far less than processor time, also on a busy machine. They leave out the work of C code and of the kernel.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Draw bar charts as SVG, with one group of bars per row, one bar per broker, and a logarithmic scale."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from html import escape

@@ -4,8 +4,6 @@ Processor time depends less on other processes than a message rate does. The pub
 before the measurement.
 """
 
-from __future__ import annotations
-
 import contextlib
 import selectors
 import time

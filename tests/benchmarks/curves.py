@@ -4,8 +4,6 @@ For each curve, one quantity grows while the measured messages stay the same. `-
 With `--output DIR`, CURVES.md and a chart for each curve are written there.
 """
 
-from __future__ import annotations
-
 import argparse
 import resource
 import shutil

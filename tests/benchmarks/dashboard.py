@@ -10,8 +10,6 @@ field, a hundredth of them with an alarm. For each page, this prints:
 The first line, without a page, shows what the machine adds to a PUBACK anyway. This needs Chromium.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import threading

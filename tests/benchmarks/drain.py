@@ -4,8 +4,6 @@
 published, which `live_first` sends before the older ones.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import time

@@ -3,8 +3,6 @@
 This adds a network device and a route. Use it only in a private network namespace.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Thousands of MQTT 3.1.1 clients in one thread, for the loads of a fleet. All messages have QoS 1."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import itertools

@@ -1,7 +1,5 @@
 """The figures of `absolutes` for one sensor: the memory of its connection and session, and its bytes on a bridge."""
 
-from __future__ import annotations
-
 import ssl
 from contextlib import ExitStack
 from pathlib import Path

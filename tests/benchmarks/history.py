@@ -4,8 +4,6 @@ Both servers store the same readings and answer the same questions. The run fail
 `influxd`, only Highway is measured. The README describes the workload.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import math

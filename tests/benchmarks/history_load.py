@@ -1,7 +1,5 @@
 """The seeded readings of the history benchmark: five fields that drift, follow the sun and have noise."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

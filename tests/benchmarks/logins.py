@@ -4,8 +4,6 @@ Each sensor has a stored session with one subscription, and stays connected. A r
 mosquitto runs twice: with the hashes that mosquitto_passwd makes of the secrets, and with Highway's faster ones.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import getpass

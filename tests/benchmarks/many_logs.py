@@ -4,8 +4,6 @@ This prints the memory, descriptors and processor time, and the time of a clean 
 kill.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

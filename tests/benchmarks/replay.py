@@ -6,8 +6,6 @@ c   a subscriber that stops reading, and one that never acknowledges
 d   like b, but with a separate topic for each session
 """
 
-from __future__ import annotations
-
 import string
 import sys
 import tempfile

@@ -4,8 +4,6 @@ All packets have the same length, so `struct` can decode a thousand at once. Eac
 the subscriber compares with the expected one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import selectors

@@ -1,7 +1,5 @@
 """Start a compared broker, read what it uses, and stop it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
@@ -95,7 +93,7 @@ class Running:
         )
         try:
             LoadClient(self.where, "bench-knock").close()
-        except (OSError, LoadError):
+        except OSError, LoadError:
             return False
         return True
 

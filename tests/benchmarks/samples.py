@@ -1,7 +1,5 @@
 """What one round of a load gives: its rate, and what it has cost the broker."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import NamedTuple

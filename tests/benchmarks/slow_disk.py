@@ -3,8 +3,6 @@
 strace adds the delay. Writes stay fast, and syncs don't queue behind each other, so a real slow disk can be worse.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import statistics

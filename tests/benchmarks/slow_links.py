@@ -4,8 +4,6 @@ While a sensor receives its backlog, it publishes readings, one at a time. The r
 message is missing, repeated or out of order. It needs Linux, /dev/net/tun, `unshare` and `ip`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """The performance targets: a ratio of medians in one run, or a figure of Highway alone."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

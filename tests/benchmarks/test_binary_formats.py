@@ -1,7 +1,5 @@
 """Run the benchmark of the binary formats with a small load. It checks the results, and here no times."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

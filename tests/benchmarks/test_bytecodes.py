@@ -1,7 +1,5 @@
 """Check that the benchmark of bytecodes works. `test_steady_costs.py` limits the counts of the broker."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

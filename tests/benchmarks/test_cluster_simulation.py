@@ -1,7 +1,5 @@
 """Run the simulated cluster with short loads. These tests check that it works, not how fast a cluster is."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

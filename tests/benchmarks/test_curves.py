@@ -1,7 +1,5 @@
 """Measure every curve and figure with a small load. These tests check only that this works."""
 
-from __future__ import annotations
-
 import itertools
 import xml.etree.ElementTree as ET
 from pathlib import Path

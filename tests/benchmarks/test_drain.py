@@ -1,7 +1,5 @@
 """Run the benchmark of a gateway's backlog with a small load, which also counts the messages."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.benchmarks.drain import drain

@@ -1,7 +1,5 @@
 """Run the benchmarks of catching up with a small load, which also checks every message."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Devices that log in over TLS: the cost of one login, and a reconnect storm of devices that give up and retry."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -12,8 +12,6 @@ gateway-*                    config/gateway.yaml, connected to a centre that isn
 With `--readings N`, a load sends N readings as fast as the broker acknowledges them, and prints only its memory.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

@@ -7,8 +7,6 @@ the other way, one for every 20 readings, although the gateway's session is ende
 `mosquitto`, the central broker is mosquitto, which must have delivered each reading at least once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import sys

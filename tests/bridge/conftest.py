@@ -1,7 +1,5 @@
 """A gateway and a central broker, both real, with a bad link between them."""
 
-from __future__ import annotations
-
 import contextlib
 import filecmp
 import shutil

@@ -1,7 +1,5 @@
 """A device that publishes at a gateway."""
 
-from __future__ import annotations
-
 from tests.bridge.conftest import Bridged
 
 

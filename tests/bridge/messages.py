@@ -1,7 +1,5 @@
 """Publish and read messages at the processes on both sides of a bridge."""
 
-from __future__ import annotations
-
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.log_reader import read_log
 from tests.harness.publisher import publish_all

@@ -1,7 +1,5 @@
 """Short runs of the campaign and of the ledger, with the same faults each time."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

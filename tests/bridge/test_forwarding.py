@@ -1,7 +1,5 @@
 """Forwarding from the log to another Highway: exactly once, in order, through the faults of a bad link."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.harness.log_reader import read_log

@@ -1,7 +1,5 @@
 """A link that is away for a week, by the clock of the gateway, which the test sets."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A reader of a log keeps the position of the first message that is not done."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Each run of a gateway has a random clock. A wrong one harms only what was stored while it was wrong."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Iterator

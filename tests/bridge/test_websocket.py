@@ -1,7 +1,5 @@
 """The WebSocket client of a bridge, with servers that behave in unusual ways."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Access rules, and a client that may do everything."""
 
-from __future__ import annotations
-
 from highway.broker.access.authorisation import AclRule, Permission
 from tests.broker.harness import BrokerHarness, FakeClient
 from tests.harness import packets

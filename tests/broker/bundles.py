@@ -1,7 +1,5 @@
 """Build and send bundles, as the bridge of another Highway does."""
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 from highway.broker.extensions.bundle import Bundle, encode_bundle

@@ -1,7 +1,5 @@
 """The matching rules of MQTT 3.1.1 section 4.7 in the plainest form, to hold the tries against."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 __all__ = ["naive_matches", "topic_filters", "topic_names"]

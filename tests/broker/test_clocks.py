@@ -1,7 +1,5 @@
 """Delays, expiry, replays and retention use elapsed time, even while the wall clock is wrong or corrected."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Send random packets, split at random bytes, and compare the results with a simple model."""
 
-from __future__ import annotations
-
 import tempfile
 from collections import defaultdict
 from pathlib import Path

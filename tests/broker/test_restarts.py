@@ -1,7 +1,5 @@
 """Delayed retained messages, empty groups and expiring sessions across a restart."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Let several packets arrive in one turn of the event loop."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

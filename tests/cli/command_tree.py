@@ -1,7 +1,5 @@
 """All commands and subcommands of `highway`."""
 
-from __future__ import annotations
-
 import click
 
 from highway.cli import main

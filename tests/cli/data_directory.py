@@ -1,7 +1,5 @@
 """Create data directories for the tests of commands."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import threading

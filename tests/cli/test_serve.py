@@ -1,7 +1,5 @@
 """`highway serve` up to the start of the broker."""
 
-from __future__ import annotations
-
 import pytest
 
 from highway.cli.console.exits import Exit

@@ -1,7 +1,5 @@
 """One broker with four listeners, and the settings with which clients reach each of them."""
 
-from __future__ import annotations
-
 import shutil
 import ssl
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ No outcome depends on a time limit. After the variant, the client sends packets 
 until it has those answers, or until the broker closes the connection.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

@@ -3,8 +3,6 @@
 Every packet is as long as its header says. A broker would wait for the rest of a shorter one, and give no answer.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Node-RED itself runs, with the flow of `examples`. Telegraf and Home Assistant c
 stands for them, with the settings of `examples` and their documented ones.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

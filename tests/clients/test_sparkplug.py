@@ -1,7 +1,5 @@
 """Birth certificates of Sparkplug B, from real edge nodes."""
 
-from __future__ import annotations
-
 import json
 import select
 import subprocess

@@ -4,8 +4,6 @@ Each client subscribes at QoS 2, gets a retained message, publishes at every QoS
 them is larger than a TLS record and a usual WebSocket frame. mqtt.js also disconnects and gets its missed messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Usual, unusual and invalid WebSocket handshakes and frames, for the comparison with mosquitto."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterator
 

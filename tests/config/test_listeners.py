@@ -1,7 +1,5 @@
 """Listeners, and the rule that only a protected listener may be reachable from other machines."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

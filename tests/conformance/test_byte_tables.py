@@ -4,8 +4,6 @@ A case has the `bytes` of one packet in hexadecimal. It also has either the `eve
 reason code of the `error` and `judged_at`, the index of the byte with which the error must be found.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -10,8 +10,6 @@ the broker crashes again while it starts. The exit code is 1 if any promise was 
 The commands of mailboxes run beside SAFE messages, and alone after every third cycle: see `command_ledger.py`.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

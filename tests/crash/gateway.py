@@ -1,7 +1,5 @@
 """A field gateway that publishes at QoS 2 through all crashes. Every message must be stored exactly once and in order."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable
 

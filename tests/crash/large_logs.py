@@ -4,8 +4,6 @@
 closing. It prints how many seconds of processor time that took.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

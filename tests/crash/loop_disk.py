@@ -9,8 +9,6 @@ the shutdown, so that a frame may be on the disk without the frame before it. A 
 sectors can't be tested here; the simulated disk in tests/storage covers them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import fcntl

@@ -1,7 +1,5 @@
 """A subscriber that keeps its session across all crashes and must receive its messages of the SAFE log."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

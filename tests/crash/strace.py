@@ -1,7 +1,5 @@
 """Attach strace to a running broker, to make system calls fail or to kill the broker at one of them."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import subprocess
@@ -33,6 +31,6 @@ def attached(pid: int, *options: str, output: Path | str = "/dev/null") -> Itera
 def _all_traced(pid: int) -> bool:
     try:
         statuses = [(task / "status").read_text(encoding="utf-8") for task in Path(f"/proc/{pid}/task").iterdir()]
-    except (FileNotFoundError, ProcessLookupError):  # a thread has just ended
+    except FileNotFoundError, ProcessLookupError:  # a thread has just ended
         return False
     return all("TracerPid:\t0" not in status for status in statuses)

@@ -1,7 +1,5 @@
 """Short crash campaigns. `make crash` runs longer ones, with new seeds."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.crash.campaign import run_campaign

@@ -1,7 +1,5 @@
 """After a sync that really failed, the kernel shows data that the disk doesn't have. The next open must not use it."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator

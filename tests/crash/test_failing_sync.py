@@ -3,8 +3,6 @@
 If all logs share the file, the broker must acknowledge nothing afterwards and exit with 74. Otherwise its log must stop.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Publishers fill the disk of the real broker, an ext4 file system of 64 MiB."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

@@ -1,7 +1,5 @@
 """On a read-only disk, the real broker serves stored messages and refuses new ones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """After `kill -9`, the broker is ready within 5 seconds, however much is stored, because it doesn't read the segments."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

@@ -1,7 +1,5 @@
 """The walk-through of examples/cluster/README.md works as written."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

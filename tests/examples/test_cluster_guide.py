@@ -1,7 +1,5 @@
 """The files of docs/cluster.md, with a real nats-server and a real HAProxy on loopback."""
 
-from __future__ import annotations
-
 import csv
 import json
 import os
@@ -93,7 +91,7 @@ class NatsPeer:
                     return None
                 if line.startswith(b"MSG"):
                     messages.append(self._lines.read(int(line.split()[-1]) + 2)[:-2])
-        except (ssl.SSLError, ConnectionError):
+        except ssl.SSLError, ConnectionError:
             return None
         return messages
 

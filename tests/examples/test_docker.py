@@ -1,7 +1,5 @@
 """The container image of `examples/docker`."""
 
-from __future__ import annotations
-
 import fnmatch
 import json
 import os

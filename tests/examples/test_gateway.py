@@ -1,7 +1,5 @@
 """The commands of examples/gateway/README.md, run in their order, print what the page says."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

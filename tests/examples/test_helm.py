@@ -1,7 +1,5 @@
 """The Helm chart of `examples/helm`."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

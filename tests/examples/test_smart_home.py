@@ -1,7 +1,5 @@
 """The configurations for Home Assistant, Zigbee2MQTT and their broker, used as docs/integrations.md says."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

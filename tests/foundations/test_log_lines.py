@@ -1,7 +1,5 @@
 """Log lines: fields, escaping, and repetitions, which are counted."""
 
-from __future__ import annotations
-
 import gc
 import io
 import json

@@ -1,7 +1,5 @@
 """Addresses of unix sockets, and the heap."""
 
-from __future__ import annotations
-
 import os
 import platform
 import subprocess

@@ -7,8 +7,6 @@ Runs each attack against a broker of its own, or those that are named. Meanwhile
 its traffic.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import multiprocessing

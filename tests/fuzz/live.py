@@ -9,8 +9,6 @@ no other client receives a secret, that no log has foreign messages under the pr
 normally.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import secrets

@@ -1,7 +1,5 @@
 """Run the fuzzer for five seconds, always with the same packets. `make fuzz` generates new ones."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.fuzz.live import MIB, MIN_CONNECTIONS, MIN_HONEST, MIN_PINGS, fuzz

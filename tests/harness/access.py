@@ -1,7 +1,5 @@
 """Brokers with several listeners and users, and the other servers that tests of access control run."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

@@ -1,7 +1,5 @@
 """An authenticator for brokers in the process of a test."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from highway.broker.access.authentication import Answer, Identity, Login

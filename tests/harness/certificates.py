@@ -1,7 +1,5 @@
 """Create a certificate authority and the certificates that it signs, as files."""
 
-from __future__ import annotations
-
 import datetime as dt
 from pathlib import Path
 from typing import Any

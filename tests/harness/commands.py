@@ -1,7 +1,5 @@
 """Run commands of `highway` in the process of the tests, which saves the start of Python."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import sys

@@ -1,7 +1,5 @@
 """Run PostgreSQL and InfluxDB, and kill and restart them on the same data."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pwd

@@ -1,7 +1,5 @@
 """A broker of another make that answers as a test says: it refuses messages, loses acknowledgements, or closes."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -1,7 +1,5 @@
 """A TCP proxy between two programs, with the faults of a bad link: cut, stall, half-open, refuse, slow, distant."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Read the pages of the manual, and run their commands."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Requests to the HTTP API, over its Unix socket or over TCP."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -1,7 +1,5 @@
 """Measure work in lines of Python, which don't depend on the load of the machine."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from types import FrameType

@@ -13,8 +13,6 @@ At the end, the test reads the whole log again and compares it with the results 
 described instead of raised, so that a test can report all of them.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from array import array

@@ -1,7 +1,5 @@
 """Read stored messages back over MQTT, each with its offset."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from collections.abc import Iterator

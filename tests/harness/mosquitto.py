@@ -1,7 +1,5 @@
 """Run mosquitto, mosquitto_pub and mosquitto_sub."""
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import re

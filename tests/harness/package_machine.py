@@ -4,8 +4,6 @@ A folder stands for `/`. `sudo` only runs its command, and `systemctl` starts wh
 tests/packages has the checks that need the real system.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

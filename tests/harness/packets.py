@@ -1,7 +1,5 @@
 """Encode and parse MQTT 3.1.1 packets, independently of the broker's own codec."""
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ Properties are keyword arguments, named like those in table 2-4 of the specifica
 the given order; a list repeats a property. Parsed properties keep the order of the packet.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from typing import Any

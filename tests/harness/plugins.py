@@ -1,7 +1,5 @@
 """Plugins for amqtt as a third party might write them. Some misbehave on purpose."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -1,7 +1,5 @@
 """Publish at QoS 1 with a window of unacknowledged messages."""
 
-from __future__ import annotations
-
 import itertools
 import socket
 import threading

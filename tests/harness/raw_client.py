@@ -1,7 +1,5 @@
 """An MQTT 3.1.1 client that sends exactly the bytes of a test and shows exactly the bytes of the broker."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import socket

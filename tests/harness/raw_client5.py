@@ -1,7 +1,5 @@
 """An MQTT 5 client that sends exactly the bytes of a test and shows exactly the bytes of the broker."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.harness import packets5

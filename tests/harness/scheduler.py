@@ -1,7 +1,5 @@
 """An event loop that tests control."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from operator import attrgetter

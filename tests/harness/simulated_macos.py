@@ -1,7 +1,5 @@
 """Run `highway` without the `os` functions and /proc files that macOS lacks, and with its limit of open files."""
 
-from __future__ import annotations
-
 import os
 import resource
 import sys

@@ -4,8 +4,6 @@ A test waits for what must happen with `PATIENCE_S`, and with no limit of its ow
 to show that one client doesn't hold up another does it need a time, which it takes with `Stopwatch`.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """The client side of a WebSocket, which can also send invalid frames."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import os

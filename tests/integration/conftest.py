@@ -1,7 +1,5 @@
 """The tests of a module share one running broker. Tests that kill their broker use `own_broker`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

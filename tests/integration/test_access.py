@@ -1,7 +1,5 @@
 """Access rules from the configuration file apply to clients."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

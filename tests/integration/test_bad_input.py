@@ -1,7 +1,5 @@
 """Malformed packets, invalid configurations, and unusable or damaged data directories must not harm the broker."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Sessions that return, and replays: clients must receive exactly the messages that they missed, then live ones."""
 
-from __future__ import annotations
-
 import datetime as dt
 import json
 import time

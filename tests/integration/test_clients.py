@@ -1,7 +1,5 @@
 """The clients paho-mqtt, mosquitto and amqtt with the real broker, and basic MQTT 3.1.1 behaviour."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import queue

@@ -1,7 +1,5 @@
 """`highway pub`, `sub`, `fetch` and `log inspect` with a running broker."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """State that survives a kill of the broker. `tests/crash` tests kills in full traffic."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.harness import packets

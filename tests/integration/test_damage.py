@@ -1,7 +1,5 @@
 """After a byte of the data directory was damaged, the broker starts, serves everything else and reports the loss."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -3,8 +3,6 @@
 The tests send the same bytes as the reported devices. Other tests cover reports about MQTT 5, access rules and disk errors.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import struct

@@ -1,7 +1,5 @@
 """The reports of `test_field_reports` that concern MQTT 5."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

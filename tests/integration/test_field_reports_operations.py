@@ -1,7 +1,5 @@
 """Reports about operations: failed reloads, replaced files, and misspelled security settings."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A client that floods the broker must not delay other clients or fill the memory."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

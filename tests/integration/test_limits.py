@@ -1,7 +1,5 @@
 """Rate and size limits of the real broker: a client above its rate waits, and other clients are not affected."""
 
-from __future__ import annotations
-
 import re
 import resource
 import socket

@@ -1,7 +1,5 @@
 """The log lines of a real broker: each is one line with fields, and none contains secrets of clients."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """With few open files allowed, the broker refuses connections so that existing ones and the storage keep working."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

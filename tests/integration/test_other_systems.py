@@ -1,7 +1,5 @@
 """Highway on a simulated macOS, and on Windows."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """The clients paho-mqtt, aiomqtt, gmqtt and those of mosquitto with the real broker, mostly with MQTT 5."""
 
-from __future__ import annotations
-
 import asyncio
 import queue
 import shutil

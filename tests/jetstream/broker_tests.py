@@ -5,8 +5,6 @@
 Tests that look inside the embedded engine fail, and those that set the clock back or store messages of different ages.
 """
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -12,8 +12,6 @@ overtake another of its topic, or run beside it. One job in each round crashes i
 The nodes run with shortened periods, so a round is like many hours of a cluster's life: see `short_periods.py`.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 import signal
@@ -278,7 +276,7 @@ def _contents(node, topics):
             }
             start = request(node.data / "admin.sock", "/api/v1/logs/safe").json()["log_start_offset"]
             assert start <= min(records), "retention has overtaken the read"
-        except (OSError, AssertionError, HTTPException):
+        except OSError, AssertionError, HTTPException:
             if time.monotonic() > deadline:
                 raise
             time.sleep(0.5)

@@ -1,7 +1,5 @@
 """Three nats-servers and some Highway nodes that share them, each in a process of its own."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until

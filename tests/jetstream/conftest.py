@@ -1,7 +1,5 @@
 """A nats-server, and nodes that use it."""
 
-from __future__ import annotations
-
 import pytest
 
 from highway.jetstream.errors import error_of

@@ -4,8 +4,6 @@ All steps are small, and time slices count looks at the clock instead of time. A
 many turns, however fast the machine is.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

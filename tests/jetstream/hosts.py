@@ -5,8 +5,6 @@ checks are those of `campaign.py`. During each round, every packet takes 20 ms, 
 Partitions separate servers and nodes. The clients still reach all nodes, so a node that is cut off has work to do.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """A publisher that goes on during outages of the servers, however fast or slow the machine is."""
 
-from __future__ import annotations
-
 from tests.harness.broker_process import ROOT, wait_until
 from tests.harness.log_reader import read_log
 from tests.harness.publisher import Publisher

@@ -4,8 +4,6 @@ Each host has one TUN device, and a thread carries the packets between the devic
 to the machine's network. So the kernel removes them, with their addresses and rules, when their last process ends.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import random

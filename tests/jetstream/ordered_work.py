@@ -4,8 +4,6 @@ Each topic's jobs are numbered from 0, and must be stored once. The group may go
 there it must again leave out no job.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter, deque

@@ -3,8 +3,6 @@
 Each machine has a NATS server and a node. SIGSTOP stands for the power cut, because it closes no connection.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

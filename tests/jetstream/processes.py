@@ -1,7 +1,5 @@
 """Cluster nodes in processes of their own."""
 
-from __future__ import annotations
-
 from tests.harness.broker_process import wait_until
 from tests.harness.http import ask
 

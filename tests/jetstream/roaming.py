@@ -1,7 +1,5 @@
 """Clients with persistent sessions that move to the next node whenever theirs doesn't answer, as MQTT prescribes."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import threading

@@ -1,7 +1,5 @@
 """A nats-server of its own for a test."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """TLS and credentials, with a server that demands them."""
 
-from __future__ import annotations
-
 import json
 from base64 import b32encode, urlsafe_b64encode
 from binascii import crc_hqx

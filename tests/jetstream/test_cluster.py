@@ -1,7 +1,5 @@
 """Highway nodes on three nats-servers, each of which has every message."""
 
-from __future__ import annotations
-
 import sys
 import time
 

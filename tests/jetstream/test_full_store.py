@@ -1,7 +1,5 @@
 """While the NATS store is full, a node serves its own clients and new ones, and refuses the moves that aren't safe."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.harness import packets

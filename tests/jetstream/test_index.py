@@ -1,7 +1,5 @@
 """The topic index: one topic is read without the others, and nothing is lost where the index lacks something."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from itertools import pairwise

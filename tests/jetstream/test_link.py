@@ -1,7 +1,5 @@
 """The connection to the servers, and their limits."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

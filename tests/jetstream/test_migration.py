@@ -1,7 +1,5 @@
 """`highway migrate` from a data directory to a real nats-server, and back."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from itertools import product

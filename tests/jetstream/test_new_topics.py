@@ -1,7 +1,5 @@
 """A reload has changed the topic entries at one node, and another one has not applied them yet."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Several nodes as an operator sees them: settings, bridges, commands and backups."""
 
-from __future__ import annotations
-
 import json
 
 from tests.harness.broker_process import free_port, wait_until

@@ -1,7 +1,5 @@
 """What an operator sees and what the broker refuses when something is wrong with the servers."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Reads from replicas that are silent or slow. The replicas are scripted, and answer through a real server."""
 
-from __future__ import annotations
-
 import asyncio
 
 import nats

@@ -1,7 +1,5 @@
 """All nodes give a new subscriber the last retained message, after a delay and after its topic has moved."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

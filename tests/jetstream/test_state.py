@@ -1,7 +1,5 @@
 """The state of a node, whose changes come through several streams and in any order."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

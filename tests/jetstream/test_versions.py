@@ -1,7 +1,5 @@
 """Nodes of other versions, and streams whose settings someone else has changed."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

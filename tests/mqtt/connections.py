@@ -1,7 +1,5 @@
 """Generate the packets of a connection, and compare its events."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 from highway.mqtt import AckPacket, PingreqPacket, PublishPacket, PubrelPacket, encode_publish

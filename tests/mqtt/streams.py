@@ -1,7 +1,5 @@
 """Read the packets of a stream like the broker does, and damage a stream."""
 
-from __future__ import annotations
-
 import random
 
 from highway.mqtt import Packet, PublishColumns, PublishPacket, ServerProtocol, publish_first_byte

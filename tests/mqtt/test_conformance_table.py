@@ -1,7 +1,5 @@
 """The code and the README's table must name every normative statement of both specifications."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from highway.mqtt import PINGREQ, PINGRESP, DisconnectPacket, PingreqPacket, Properties, ReasonCode
 from highway.mqtt.packets import PingrespPacket, decode_packet
 

@@ -1,7 +1,5 @@
 """Invalid bytes must result in events and an error, and never in another exception."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, strategies as st
 

@@ -1,7 +1,5 @@
 """Encode and decode MQTT 3.1.1 packets with amqtt's codec for comparison."""
 
-from __future__ import annotations
-
 import asyncio
 
 from amqtt.adapters import BufferReader

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.reasoncodes import ReasonCode as PahoReasonCode
@@ -14,7 +12,7 @@ def test_the_reason_codes_of_each_packet_agree_with_paho(packet):
     for value in range(256):
         try:
             PahoReasonCode(int(packet), identifier=value)
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             continue
         known.add(value)
     assert REASON_CODES[packet] ^ known == DIFFERENCES.get(packet, set())

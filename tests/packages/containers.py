@@ -3,8 +3,6 @@
 systemd-nspawn is the runtime, because that of podman doesn't work with every layout of control groups.
 """
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager

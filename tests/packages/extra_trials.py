@@ -1,7 +1,5 @@
 """A trial for each extra: it uses the extra's feature once, from end to end. `check_extras.py` runs them."""
 
-from __future__ import annotations
-
 import json
 import struct
 import subprocess

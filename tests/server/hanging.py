@@ -4,8 +4,6 @@ The event loop hangs in a signal handler (SIGUSR1 lets it look at the file), the
 writes to a segment in that write.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

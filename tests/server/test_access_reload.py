@@ -1,7 +1,5 @@
 """Reloads of passwords, access rules and plugins: all or nothing, and a failure affects no connected client."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 from collections.abc import Callable, Iterator

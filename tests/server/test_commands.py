@@ -1,7 +1,5 @@
 """`highway pub`, `sub` and `fetch` over TLS."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A broker suggests only commands that its configuration allows."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.harness.broker_process import BrokerProcess, free_port

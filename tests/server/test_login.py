@@ -1,7 +1,5 @@
 """Authentication by passwords and certificates; and failed logins, which must not affect other clients."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal
@@ -188,7 +186,7 @@ def test_data_before_the_login_is_limited(broker: BrokerProcess) -> None:
         try:
             while True:
                 sent += stranger.socket.send(flood)
-        except (BlockingIOError, ConnectionError):
+        except BlockingIOError, ConnectionError:
             pass
     assert broker.rss_bytes() - before < 100 * 1024 * 1024
     for stranger in strangers:

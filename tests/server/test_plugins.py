@@ -1,7 +1,5 @@
 """amqtt's plugins, unchanged: its own, contributed ones, and test plugins that hang and raise."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import threading

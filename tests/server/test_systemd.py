@@ -1,7 +1,5 @@
 """Notifications to systemd, on a real notification socket, also while a thread hangs."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """A broker with a sink, and publishing readings to it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from pathlib import Path

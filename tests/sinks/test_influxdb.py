@@ -1,7 +1,5 @@
 """Sinks to a real InfluxDB."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

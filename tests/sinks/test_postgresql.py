@@ -1,7 +1,5 @@
 """Sinks to a real PostgreSQL."""
 
-from __future__ import annotations
-
 import json
 import random
 import threading

@@ -1,7 +1,5 @@
 """A random workload, crashes during it, and a ledger of what has to survive them."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field, replace
 

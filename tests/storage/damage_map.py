@@ -5,8 +5,6 @@ directory.places                     # {kind of byte: [(path, position), ...]} f
 directory.may_lose(path, position)   # {log: offsets} of the damaged frame; empty for bytes outside of frames
 """
 
-from __future__ import annotations
-
 import struct
 from collections import defaultdict
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """A random workload on a disk whose operations fail."""
 
-from __future__ import annotations
-
 import random
 
 import pytest
@@ -120,7 +118,7 @@ def opened_with_a_fault(nth, failure, kinds=None):
     harness.filesystem.fail(nth, failure, kinds)
     try:
         harness.open(LOGS)
-    except (DataDirectoryError, DiskFailedError):
+    except DataDirectoryError, DiskFailedError:
         assert harness.filesystem.open_descriptors() == 0
         harness.reopen()
     return harness

@@ -1,7 +1,5 @@
 """Logs with small segments, for tests of retention."""
 
-from __future__ import annotations
-
 from highway.storage import Durability, LogSettings
 from tests.storage.harness import SMALL, StorageHarness
 

@@ -1,7 +1,5 @@
 """Write a snapshot of the keys without a running storage."""
 
-from __future__ import annotations
-
 from highway.foundations.coroutines import run
 from highway.storage.checkpoint import snapshot
 

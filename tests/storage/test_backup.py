@@ -1,7 +1,5 @@
 """A backup contains everything that was acknowledged before it began, even if the broker changes files meanwhile."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import errno

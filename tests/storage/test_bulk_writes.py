@@ -1,7 +1,5 @@
 """No bulk writer gives the disk more than one step at a time, because a journal sync has to wait behind it."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Compaction keeps the newest record of each topic at its offset."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

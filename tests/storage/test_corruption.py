@@ -4,8 +4,6 @@ The broker must start, serve no wrong record, lose only records of the damaged f
 Verification must name the file and these offsets, and repair must make the next start a clean one.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from collections import Counter

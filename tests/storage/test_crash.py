@@ -4,8 +4,6 @@ The ledger records what was appended, acknowledged, shown to readers and promise
 storage.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -4,8 +4,6 @@ After each failure, no acknowledged record may be missing, no refused one visibl
 power cut afterwards must keep every promise, and the storage must work again once the disk does.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """After a failed sync, the storage acknowledges nothing, and the next open reads what is really on the medium."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 
@@ -187,7 +185,7 @@ def test_an_open_after_a_failed_sync_can_be_repeated_if_it_fails():
             harness.filesystem.fail(nth, failure)
             try:
                 harness.reopen()
-            except (DataDirectoryError, DiskFailedError):
+            except DataDirectoryError, DiskFailedError:
                 assert harness.filesystem.exists(POISON)
                 assert harness.filesystem.open_descriptors() == 0
                 harness.reopen()

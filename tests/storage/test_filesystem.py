@@ -1,7 +1,5 @@
 """The real and the simulated file system behave alike, and the simulated one loses data in power cuts as described."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

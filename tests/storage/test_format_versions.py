@@ -5,8 +5,6 @@
     python -m tests.storage.test_format_versions
 """
 
-from __future__ import annotations
-
 import io
 import sys
 import tarfile

@@ -1,7 +1,5 @@
 """Topic postings tell in which frames of a segment a topic occurs. Readers must never miss a frame because of them."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Replay a journal frame: apply only missing changes, in their original order."""
 
-from __future__ import annotations
-
 import pytest
 
 from highway.errors import CorruptionError

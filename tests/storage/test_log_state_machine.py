@@ -1,7 +1,5 @@
 """Random operations on a storage with two logs, compared with a simple model."""
 
-from __future__ import annotations
-
 import random
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Sealed segments with small frames are rewritten in the background, without an effect on readers."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """With hundreds of logs, syncs are shared so that a start, a checkpoint and a stop stay fast."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

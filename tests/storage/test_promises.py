@@ -1,7 +1,5 @@
 """What must hold at the moment of a sync, when a crash could still lose everything that is being synced."""
 
-from __future__ import annotations
-
 import pytest
 
 from highway.storage import Durability, LogSettings

@@ -1,7 +1,5 @@
 """On a read-only file system, stored records can be read but nothing is accepted."""
 
-from __future__ import annotations
-
 import pytest
 
 from highway.errors import DataDirectoryError, ReadOnlyError

@@ -1,7 +1,5 @@
 """The broker removes logs of single topics after retention has deleted all their messages."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import struct
 
 from crc32c import crc32c

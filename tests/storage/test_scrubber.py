@@ -1,7 +1,5 @@
 """The scrub reads sealed segments in the background, at a limited rate, and reports damage like a reader would."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

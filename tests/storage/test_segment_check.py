@@ -1,7 +1,5 @@
 """Checking a segment and its index without opening the data directory."""
 
-from __future__ import annotations
-
 import pytest
 
 from highway.storage.checking.log_check import check_segment

@@ -1,7 +1,5 @@
 """A rewritten segment has the same records, and a crash at any moment leaves the old or the new file."""
 
-from __future__ import annotations
-
 import math
 import random
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Without free file descriptors or memory, work waits. This must not be reported as a disk failure."""
 
-from __future__ import annotations
-
 import errno
 import gc
 import os

@@ -1,7 +1,5 @@
 """The faults of one file or directory of the simulated disk. `test_real_wear.py` compares them with Linux."""
 
-from __future__ import annotations
-
 import enum
 import errno
 import os

@@ -1,7 +1,5 @@
 """The systemd units: their syntax, security settings and commands."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Read the settings of the shipped systemd units."""
 
-from __future__ import annotations
-
 import re
 
 from tests.harness.broker_process import ROOT

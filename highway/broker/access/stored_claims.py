@@ -8,8 +8,6 @@ Each value has a start. A subscription gets a message that was stored before the
 Otherwise a session that was offline or paused would get the readings of a device's other owner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import islice, product
 

@@ -1,7 +1,5 @@
 """An operator's skip and seek in a cluster. They change the stored acquisitions of a group, which all nodes follow."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import chain

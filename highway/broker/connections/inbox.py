@@ -7,8 +7,6 @@ A handler that has to wait (for a password check, a plugin, a rate limit or the 
 packets stay in the inbox or in the network until the coroutine has ended.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Coroutine
 from functools import partial

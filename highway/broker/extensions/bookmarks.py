@@ -56,7 +56,7 @@ def follows_retained(text: str) -> bool:
     """Return `has_retained` of a bookmark that another broker has written; False for any other text."""
     try:
         return Bookmark(*json.loads(text[_SIGNATURE_CHARS:])).has_retained is True
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return False
 
 

@@ -18,8 +18,6 @@ bundles are in flight. The acknowledgement then has a reason code, and lists the
 the user property `refused`.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from io import BytesIO

@@ -9,8 +9,6 @@ restart, and at the nodes of a cluster that don't run the bridge.
 Owner: the event loop.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Collection, Iterable
 from functools import lru_cache

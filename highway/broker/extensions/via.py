@@ -18,8 +18,6 @@ A third party may drop the trail, and so hide a loop. All third parties therefor
 message returns.
 """
 
-from __future__ import annotations
-
 import enum
 from functools import lru_cache
 from hashlib import blake2b

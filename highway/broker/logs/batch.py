@@ -1,7 +1,5 @@
 """The messages of one turn, on their way from the publishers through a log to its live readers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, TypeAlias
 

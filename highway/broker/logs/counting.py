@@ -63,7 +63,7 @@ class _Span(NamedTuple):
     first_ms: int
 
     @classmethod
-    def of(cls, found: Columns) -> "_Span":
+    def of(cls, found: Columns) -> _Span:
         return cls(found.offsets[0], found.offsets[-1] + 1, len(found.offsets), found.times[0])
 
 

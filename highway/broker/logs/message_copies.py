@@ -42,7 +42,7 @@ class Copy:
         self.size = _size_of(self)
 
     @classmethod
-    def load(cls, offset: int, value: bytes) -> "Copy":
+    def load(cls, offset: int, value: bytes) -> Copy:
         copy = cls.__new__(cls)
         copy.flags, _, *lengths = _HEAD.unpack_from(value)
         copy.offset, copy.value = offset, value

@@ -6,8 +6,6 @@ search: each route that it finds is compared with the filter. Routes can't be re
 from time to time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, TypeAlias
 

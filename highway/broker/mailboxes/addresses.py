@@ -29,13 +29,13 @@ class Names(NamedTuple):
     user: bytes
 
     @classmethod
-    def of(cls, settings: BrokerSettings, client_id: str, owner: str | None, user: str | None) -> "Names":
+    def of(cls, settings: BrokerSettings, client_id: str, owner: str | None, user: str | None) -> Names:
         """`owner` is the authenticated user, and `user` the name that the client has sent."""
         name = owner if settings.checks_names else user or owner
         return cls(settings.rules.sent_id(client_id).encode(), (name or "").encode())
 
     @classmethod
-    def of_session(cls, session: Session) -> "Names":
+    def of_session(cls, session: Session) -> Names:
         return cls.of(session.core.settings, session.client_id, session.owner, session.user)
 
     def address(self, *, is_user: bool) -> Address:

@@ -1,7 +1,5 @@
 """What happened to a session, for operators: its events, and the messages that it will never get."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias

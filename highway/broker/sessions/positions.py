@@ -22,8 +22,6 @@ a list return the names of the changed subscriptions. The caller must store thes
 messages in flight, because a mark says that a message was sent, and not that it was acknowledged.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple

@@ -1,7 +1,5 @@
 """`highway log erase`: remove whole topics from the disk of a stopped broker or cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, replace
 from functools import partial

@@ -38,7 +38,7 @@ class _Level(NamedTuple):
     def known(self) -> list[str]:
         return [] if self.has_names else list(types_by_key(self.section))
 
-    def below(self, key: str | int) -> "_Level":
+    def below(self, key: str | int) -> _Level:
         if self.has_names or isinstance(key, int):
             return _Level(self.section)
         has_names = any(get_origin(kind) is dict for kind in types_by_key(self.section).get(key, ()))

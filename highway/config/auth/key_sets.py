@@ -80,7 +80,7 @@ def json_object(text: str) -> dict[str, Any]:
     """Return the JSON object in `text`. Raises KeySetError if the text is anything else."""
     try:
         found = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         found = None
     if not isinstance(found, dict):
         raise KeySetError("this is not a JSON object")
@@ -102,7 +102,7 @@ def _signing_key(entry: object) -> SigningKey:
     algorithms = _algorithms_of(entry)
     try:
         public_key = next(iter(algorithms.values())).from_jwk(entry)
-    except (PyJWTError, UnsupportedAlgorithm, ValueError, TypeError):
+    except PyJWTError, UnsupportedAlgorithm, ValueError, TypeError:
         raise KeySetError("is incomplete or damaged") from None
     if entry["kty"] == "RSA" and public_key.key_size not in _RSA_BITS:
         raise KeySetError(

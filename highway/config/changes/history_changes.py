@@ -28,7 +28,7 @@ class HistoryRules(NamedTuple):
     descriptions: Mapping[str, Description]
 
     @classmethod
-    def of(cls, settings: Settings) -> "HistoryRules":
+    def of(cls, settings: Settings) -> HistoryRules:
         """Return the rules of a configuration."""
         routes = routes_of(settings)
         descriptions = {route.log: settings.broker.description_of(route.log) for route in routes}

@@ -42,7 +42,7 @@ def _files_in(section: UnpackSection) -> Sequence[Any]:
     content = section.descriptor_set()
     try:
         files: Sequence[Any] = descriptor_pb2.FileDescriptorSet.FromString(content).file
-    except (DecodeError, UnicodeDecodeError):
+    except DecodeError, UnicodeDecodeError:
         files = ()
     if not files or not all(file.name for file in files):
         what = "the text of a .proto file, not" if _PROTO_SOURCE.search(content) else "not"

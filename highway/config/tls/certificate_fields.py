@@ -33,10 +33,10 @@ def _certificate(block: bytes) -> Certificate | None:
         parsed = x509.load_pem_x509_certificate(block)
         begin = parsed.not_valid_before_utc.timestamp()
         end = parsed.not_valid_after_utc.timestamp()
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         return None
     try:
         subject = ", ".join(str(attribute.value) for attribute in parsed.subject)
-    except (ValueError, TypeError, KeyError):  # for example, old tools wrote names in Latin-1
+    except ValueError, TypeError, KeyError:  # for example, old tools wrote names in Latin-1
         subject = f"serial number {parsed.serial_number:X}"
     return Certificate(subject, begin, end)

@@ -25,7 +25,7 @@ class HistoryLimits(NamedTuple):
     size_bytes: int | None = None
 
     @classmethod
-    def of(cls, log: LogSettings) -> "HistoryLimits":
+    def of(cls, log: LogSettings) -> HistoryLimits:
         """Return the limits in the settings of a history log."""
         return cls(log.retention_ms, log.retention_bytes)
 
@@ -36,16 +36,16 @@ class HistoryLimits(NamedTuple):
             segment_bytes = min(segment_bytes, self.size_bytes // STEPS_IN_LIMIT)
         return replace(log, retention_ms=self.age_ms, retention_bytes=self.size_bytes, segment_bytes=segment_bytes)
 
-    def at_least(self, other: "HistoryLimits") -> "HistoryLimits":
+    def at_least(self, other: HistoryLimits) -> HistoryLimits:
         """Return the higher value of each limit."""
         return HistoryLimits(*map(higher_limit, self, other))
 
-    def below(self, other: "HistoryLimits") -> "HistoryLimits":
+    def below(self, other: HistoryLimits) -> HistoryLimits:
         """Return a copy that keeps the limits that are lower than those of `other`, and has None for the rest."""
         pairs = zip(self, self.at_least(other), strict=True)
         return HistoryLimits(*(None if own == higher else own for own, higher in pairs))
 
-    def lowered_from(self, before: "HistoryLimits") -> str:
+    def lowered_from(self, before: HistoryLimits) -> str:
         """Return the lowered limits as a text such as `history: 3650d -> 365d`, or "" if there are none."""
         age_ms, size_bytes = self.below(before)
         steps = []

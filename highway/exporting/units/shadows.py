@@ -85,7 +85,7 @@ class Shadow:
     chosen_by: list[Column] = field(default_factory=list)  # the verdicts that have selected these rows
     is_exact: bool = False  # whether no condition has been ignored
 
-    def projected(self, columns: Sequence[Column], kind: str = "view") -> "Shadow":
+    def projected(self, columns: Sequence[Column], kind: str = "view") -> Shadow:
         """Return a shadow with other columns, under new names."""
         both = [*columns, *self.chosen_by]
         named = [Column(column.kind, self.scratch.new_name()) for column in both]
@@ -105,7 +105,7 @@ class Shadow:
         try:
             if sql is not None and "try(" in sql:
                 self.scratch.connection.execute(f"describe select {sql} from {self.source}")
-        except (duckdb.BinderException, duckdb.CatalogException):  # binding has changed a function's name or arguments
+        except duckdb.BinderException, duckdb.CatalogException:  # binding has changed a function's name or arguments
             return None
         return sql
 

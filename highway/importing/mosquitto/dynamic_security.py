@@ -88,11 +88,11 @@ class _Object:
             raise ValueError(f"{self.place_of(key)}: is missing or empty")
         return name
 
-    def objects(self, key: str) -> Iterator["_Object"]:
+    def objects(self, key: str) -> Iterator[_Object]:
         for number, value in enumerate(self.get(key, list) or ()):
             yield _Object(value, f"{self.place_of(key)}[{number}]")
 
-    def by_name(self, key: str, name_key: str) -> dict[str, "_Object"]:
+    def by_name(self, key: str, name_key: str) -> dict[str, _Object]:
         found: dict[str, _Object] = {}
         for item in self.objects(key):
             found.setdefault(item.name(name_key), item)

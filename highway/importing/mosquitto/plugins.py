@@ -37,7 +37,7 @@ class Plugin:
     named_file: Line | None = None
 
     @classmethod
-    def at(cls, line: Line, path: str) -> "Plugin":
+    def at(cls, line: Line, path: str) -> Plugin:
         name = PureWindowsPath(path.strip()).stem  # PureWindowsPath accepts both slashes and backslashes
         return cls(line, next((kind for kind in PluginKind if kind.value == name), None))
 

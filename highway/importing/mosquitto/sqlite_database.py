@@ -97,7 +97,7 @@ def _properties(written: bytes | None) -> bytes:
     """Convert the plugin's JSON list of properties to MQTT's wire format."""
     try:
         return b"".join(map(_property, json.loads(written or b"[]")))
-    except (TypeError, KeyError, AttributeError, OverflowError, RecursionError, ValueError, MqttError):
+    except TypeError, KeyError, AttributeError, OverflowError, RecursionError, ValueError, MqttError:
         raise ValueError("a message has invalid properties") from None
 
 

@@ -75,7 +75,7 @@ def _json_object(body: bytes) -> dict[str, Any] | None:
     """Return the object in a body, with its keys in lower case: mosquitto-go-auth also accepts `Ok`."""
     try:
         found = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return {key.lower(): value for key, value in found.items()} if isinstance(found, dict) else None
 
@@ -99,7 +99,7 @@ def _grants(found: dict[str, Any], topic: str) -> bool:
         conditions = [key for key in _CONDITIONS if found.get(key)]
         conditions += [key for key in _MODIFIERS if modifiers.get(key) and (key, modifiers[key]) != ("topic", topic)]
         is_granted = {one["topic"]: one["qos"] < _FIRST_FAILURE_CODE for one in found.get("topics") or ()}
-    except (AttributeError, KeyError, TypeError):
+    except AttributeError, KeyError, TypeError:
         raise NoAnswerError("`modifiers` or `topics` in the answer has an unknown form; check the service") from None
     if "topics" in found and (topic or is_granted) and is_granted.keys() != {topic}:
         conditions.append("topics")

@@ -120,7 +120,7 @@ class PasswordChecker:
         self._unchecked: dict[tuple[str, str | None], Login] = {}
         self._of_user: dict[str, dict[_Check, None]] = {}  # the unanswered checks, oldest first
 
-    def continue_from(self, earlier: "PasswordChecker") -> None:
+    def continue_from(self, earlier: PasswordChecker) -> None:
         """Inherit the cache of correct passwords from the checker that a reload replaces.
 
         Call this before any check.

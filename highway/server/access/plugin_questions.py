@@ -55,7 +55,7 @@ class PluginQuestion:
     key: Hashable  # equal for all attempts of a device
     method: str  # the plugins' method or the backend's request, for the log
     call: Callable[[], Awaitable[Outcome]]  # runs in the plugin thread, and raises nothing
-    on_outcome: Callable[["PluginQuestion", Outcome], None]  # called once, before the askers
+    on_outcome: Callable[[PluginQuestion, Outcome], None]  # called once, before the askers
     askers: list[Asker] = field(default_factory=list)
     asked_at: float = 0.0
     started_at: float = math.inf  # infinite while the question waits

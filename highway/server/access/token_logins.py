@@ -8,8 +8,6 @@ A hash replaces a token in the client id, because pages, logs and connection eve
 Owner: the event loop.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

@@ -92,7 +92,7 @@ class HeldLimits:
     keys: tuple[HeldKey, ...] = ()
     total: HeldTotal | None = None
 
-    def still_in(self, new: Settings) -> "HeldLimits":
+    def still_in(self, new: Settings) -> HeldLimits:
         """Return the limits that a reload leaves on hold, because the file still has the same values."""
         logs = {log.name: log for log in new.logs} if self.keys else {}
         keys = tuple(one for one in self.keys if one.log in logs and _values(logs[one.log], one.key) == one.written)

@@ -30,7 +30,7 @@ class Skipped(NamedTuple):
     offsets: dict[str, list[range]]  # by log
     is_reported: bool = True
 
-    async def narrowed_down(self, feeds: Mapping[str, Feed]) -> "Skipped":
+    async def narrowed_down(self, feeds: Mapping[str, Feed]) -> Skipped:
         """Return the same messages, with each range beginning at its first one. Raises StorageError.
 
         A long range is searched only in part, and the rest counts as skipped.

@@ -36,7 +36,7 @@ class TlsArrivals(asyncio.Protocol):
         self._new_protocol = new_protocol
         self._arriving: dict[asyncio.Task[None], None] = {}  # the oldest first
 
-    def __call__(self) -> "TlsArrivals":
+    def __call__(self) -> TlsArrivals:
         """Act as the server's protocol factory."""
         return self
 

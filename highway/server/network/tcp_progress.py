@@ -31,7 +31,7 @@ def read_tcp_progress(fd: int, buffered_bytes: int) -> TcpProgress | None:
         info = borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
         acknowledged, round_trip_us = _TCP_INFO.unpack(info)
         (in_kernel,) = _INT.unpack(fcntl.ioctl(fd, termios.TIOCOUTQ, bytes(_INT.size)))
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return None  # a Unix socket, or a kernel before 4.6
     finally:
         borrowed.detach()

@@ -38,12 +38,12 @@ class UnsentChange(NamedTuple):
     last_begun: Alarm | None  # the newest message that reported an open alarm
 
     @classmethod
-    def of(cls, message: AlarmMessage) -> "UnsentChange":
+    def of(cls, message: AlarmMessage) -> UnsentChange:
         order, alarm = message
         return cls(order, Latest.of(alarm), alarm if alarm.is_open else None)
 
     @classmethod
-    def decode(cls, stored: bytes) -> "UnsentChange":
+    def decode(cls, stored: bytes) -> UnsentChange:
         order, latest, begun = from_json(stored)
         return cls(AlarmOrder(*order), Latest.from_stored(latest), begun and Alarm.from_stored(begun))
 
@@ -53,7 +53,7 @@ class UnsentChange(NamedTuple):
         assert last is not None
         return last
 
-    def joined(self, earlier: "UnsentChange | None") -> "UnsentChange":
+    def joined(self, earlier: UnsentChange | None) -> UnsentChange:
         """Merge this change with one that was read earlier. `order` decides which of them is newer."""
         if earlier is None:
             return self
@@ -102,7 +102,7 @@ class Unsent:
         reader.hold(self, offsets.start)
         self.offsets[reader] = range(self.offsets.get(reader, offsets).start, offsets.stop)
 
-    def take(self, later: "Unsent") -> None:
+    def take(self, later: Unsent) -> None:
         """Take over the messages of `later`, which arrived during a failed attempt to send these messages."""
         for reader, offsets in later.offsets.items():
             self._hold(reader, offsets)

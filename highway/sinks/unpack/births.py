@@ -64,7 +64,7 @@ class Metrics(NamedTuple):
     types: dict[str, int]  # by name
 
     @classmethod
-    def of(cls, declarations: Sequence[Declaration]) -> "Metrics":
+    def of(cls, declarations: Sequence[Declaration]) -> Metrics:
         names = {alias: name for name, alias, _ in declarations if alias is not None}
         return cls(names, {name: datatype for name, _, datatype in declarations})
 

@@ -40,7 +40,7 @@ class MsgpackFormat(BinaryFormat):
             raise UnfitError(TOO_DEEP) from None
         except TypeError:  # an unhashable key
             raise UnfitError(INVALID_KEY) from None
-        except (ValueError, msgpack.OutOfData):
+        except ValueError, msgpack.OutOfData:
             raise UnfitError(f"{_INVALID}; {CHECK_FORMAT}") from None
         return as_json_values(content, payload, _FLOAT32)
 

@@ -232,7 +232,7 @@ def _hint(error: OSError, source: Path) -> str:
 def _delete_tree(filesystem: FileSystem, path: Path) -> None:
     try:
         filesystem.unlink(path)
-    except (IsADirectoryError, PermissionError):  # macOS raises PermissionError for a directory
+    except IsADirectoryError, PermissionError:  # macOS raises PermissionError for a directory
         for name in filesystem.listdir(path):
             _delete_tree(filesystem, path / name)
         filesystem.rmdir(path)

@@ -79,7 +79,7 @@ def _candidates(directory: Path, sealed: Iterable[Path], backups: Iterable[Path]
 def _files_of(backup: Path) -> list[BackupFile]:
     try:
         return read_manifest(DISK, backup).files
-    except (OSError, StorageError):  # the operator has just moved or deleted the backup
+    except OSError, StorageError:  # the operator has just moved or deleted the backup
         return []
 
 
@@ -115,5 +115,5 @@ def _compare(source: Path, backup: Path, path: Path) -> EarlierCopy | None:
 def _is_intact(path: Path, listed: BackupFile) -> bool:
     try:
         return listed.describes(checksum_of(DISK, path, lambda _: None))
-    except (OSError, StorageError):
+    except OSError, StorageError:
         return False

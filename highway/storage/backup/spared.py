@@ -53,14 +53,14 @@ def condition_of_source(data_dir: Path | None) -> Condition:
         return Condition.UNKNOWN
     try:
         return _condition(verify(data_dir).damaged)
-    except (OSError, StorageError):
+    except OSError, StorageError:
         return Condition.UNKNOWN
 
 
 def _condition_of_backup(backup: Path) -> Condition:
     try:
         return _condition(verify_backup(backup).damaged)
-    except (OSError, StorageError):
+    except OSError, StorageError:
         return Condition.UNKNOWN
 
 

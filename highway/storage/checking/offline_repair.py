@@ -13,8 +13,6 @@ operator says so. A repair has these steps:
 5. Close the directory as at a clean stop, with new checkpoints in both slots.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress

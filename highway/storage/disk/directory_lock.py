@@ -90,5 +90,5 @@ def _holder(filesystem: FileSystem, layout: Layout) -> str:
     try:
         holder = json.loads(read_file(filesystem, layout.lock))
         return f"in use by pid {int(holder['pid'])}"
-    except (OSError, ValueError, KeyError, TypeError, CorruptionError):
+    except OSError, ValueError, KeyError, TypeError, CorruptionError:
         return "in use by another process"

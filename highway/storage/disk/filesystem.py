@@ -7,8 +7,6 @@ Errors are plain `OSError`s; `storage_error` turns them into errors for the brok
 the end of the file, and every descriptor is close-on-exec. Any thread may call the methods.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl
@@ -358,7 +356,7 @@ class FileSystem:
         """Return whether a file or directory exists; raises OSError if the check itself fails."""
         try:
             path.stat()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
         return True
 

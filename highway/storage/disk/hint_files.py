@@ -56,6 +56,6 @@ def read_hint(filesystem: FileSystem, path: Path, stamp: bytes) -> bytes:
         if not frame.has_checksum or frame.content_size > _MAX_BYTES:
             return b""
         stamped = zstandard.ZstdDecompressor().decompress(data)
-    except (OSError, zstandard.ZstdError):
+    except OSError, zstandard.ZstdError:
         return b""
     return stamped[len(stamp) :] if stamped.startswith(stamp) else b""

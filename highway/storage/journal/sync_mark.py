@@ -43,7 +43,7 @@ def read_sync_mark(filesystem: FileSystem, path: Path) -> SyncMark:
     try:
         data = read_file(filesystem, path)
         mark = SyncMark(*_FIELDS.unpack_from(data))
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return NO_MARK
     return mark if data.startswith(mark.encode()) else NO_MARK
 

@@ -55,12 +55,12 @@ def _own_facts(segment: Segment, following_ms: int) -> SegmentFacts:
     try:
         try:
             index = segment.index
-        except (CorruptionError, OSError):
+        except CorruptionError, OSError:
             facts = facts._replace(length=segment.file_size())
             raise
         last_ms = min(following_ms, index.last_ms or following_ms)
         facts = facts._replace(length=segment.length, records=index.records, last_ms=last_ms)
-    except (CorruptionError, FileNotFoundError):
+    except CorruptionError, FileNotFoundError:
         pass  # it has no records any more: it has lost its header, or retention or an operator has deleted it
     except OSError as error:
         facts = facts._replace(error=error)

@@ -38,17 +38,17 @@ class SegmentSizes(NamedTuple):
     spared: Segment | None = None
 
     @classmethod
-    def at_opening(cls, settings: LogSettings, max_bytes: int | None, newest: Segment | None) -> "SegmentSizes":
+    def at_opening(cls, settings: LogSettings, max_bytes: int | None, newest: Segment | None) -> SegmentSizes:
         """Return the rules for a log that is opened. The server opens it with at least the limit of the last run."""
         is_spared = newest is not None and newest.length > _step_bytes(settings)
         return cls(settings, max_bytes, newest if is_spared else None)
 
-    def changed_to(self, settings: LogSettings, max_bytes: int | None = None) -> "SegmentSizes":
+    def changed_to(self, settings: LogSettings, max_bytes: int | None = None) -> SegmentSizes:
         """Return the rules for other settings, and for another `max_bytes` if one is given."""
         spared = None if _is_lowered(self.settings, settings) else self.spared
         return SegmentSizes(settings, max_bytes or self.max_bytes, spared)
 
-    def after_roll(self) -> "SegmentSizes":
+    def after_roll(self) -> SegmentSizes:
         """Return the rules for a log that has got a new active segment."""
         return self._replace(spared=None)
 

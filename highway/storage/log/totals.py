@@ -30,7 +30,7 @@ def totals_of(segments: list[Segment], tail: Tail, start_ms: int) -> LogTotals:
     for segment in segments:
         try:
             index = segment.index
-        except (CorruptionError, OSError):
+        except CorruptionError, OSError:
             continue  # the segment was just deleted, or has a fault that readers will report
         end_offset = segment.next_offset
         records += index.records

@@ -7,7 +7,7 @@ from highway.storage.core import Core
 
 # Each step of a task runs in the thread pool, up to the next `yield`. The task yields either the number of bytes that
 # the step has read, or a function that the loop thread calls before the next step.
-Task: TypeAlias = Generator[int | Callable[[], None], None, None]
+Task: TypeAlias = Generator[int | Callable[[], None]]
 
 
 class Background:

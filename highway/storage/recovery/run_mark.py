@@ -40,7 +40,7 @@ def read_last_run(filesystem: FileSystem, layout: Layout) -> LastRun:
         mark = json.loads(read_file(filesystem, layout.lock))
         is_same = bool(mark["files"]) and mark["files"] == _identify(filesystem, layout)
         return LastRun(is_same and not filesystem.exists(layout.poison), frozenset(mark["fast"]))
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return UNKNOWN_RUN
 
 
@@ -84,7 +84,7 @@ class RunMark:
             mark = {"files": _identify(filesystem, self._layout), "fast": sorted(self._fast)}
             # The text only grows, so no truncation is needed.
             filesystem.pwrite(self._fd, json.dumps(holder | mark).encode() + b"\n", 0)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self._erase()
         else:
             self._is_written = True

@@ -1,7 +1,5 @@
 """Conversion of number arrays between big-endian, as on the disk, and the byte order of the processor."""
 
-from __future__ import annotations
-
 import sys
 from array import array
 

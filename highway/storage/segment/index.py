@@ -9,8 +9,6 @@ The file ends with the topic postings, which list the entries that contain each 
 own checksum, so they can be verified without reading the postings. Rebuilding the postings requires reading all frames.
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from bisect import bisect_left, bisect_right

@@ -1,7 +1,5 @@
 """The lists of index entries from which `postings.py` builds the postings of a segment."""
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from collections.abc import Collection

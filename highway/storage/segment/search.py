@@ -4,8 +4,6 @@ A reader passes the same frozenset of filters for every batch that it loads. Res
 frozenset, so each segment is normally searched only once. Any thread may use this module.
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from array import array

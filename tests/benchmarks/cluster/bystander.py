@@ -4,8 +4,6 @@ The last node is the bystander: it has the same clients as the others, including
 send nothing. The count covers all its threads, and includes its idle work.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from contextlib import closing

@@ -1,7 +1,5 @@
 """MQTT 5 clients for asyncio, cheap enough that one process can saturate a simulated cluster. Messages have QoS 1."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
 from typing import cast

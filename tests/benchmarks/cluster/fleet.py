@@ -4,8 +4,6 @@ Each node has the same clients: sensors with a persistent session, a Last Will a
 member of a group that takes all readings, and a service that sends commands.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -4,8 +4,6 @@ FACTOR is that of the slow motion. A SCRIPT, such as `bytecode_counter.py`, runs
 This file imports nothing from the tests, so that the Python of any installation of Highway can run it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import runpy
 import sys

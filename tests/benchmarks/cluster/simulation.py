@@ -1,7 +1,5 @@
 """A cluster of real nodes in slow motion, with three real NATS servers at full speed."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import sys

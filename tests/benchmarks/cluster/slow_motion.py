@@ -5,8 +5,6 @@ and it sleeps nine times as long as it has computed. A saturated node then needs
 batches keep their proportions. `slow_motion.c` does this; it needs Linux, glibc and a C compiler.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 import subprocess

@@ -1,7 +1,5 @@
 """The broker handles all packets that a client sent before its connection ended."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """MQTT 5 receive maximum, maximum packet size and topic aliases in both directions, and the order of messages."""
 
-from __future__ import annotations
-
 import itertools
 from pathlib import Path
 

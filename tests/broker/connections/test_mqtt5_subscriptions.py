@@ -1,7 +1,5 @@
 """MQTT 5 subscription options, subscription identifiers, and the codes of SUBACK and UNSUBACK."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Subscribers of a compacted log receive the newest message of each topic and no notice of a gap."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Each message is delivered under a topic name that matches the subscribed filter. [MQTT-3.3.2-3]"""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """If an internal error occurs for one client, the broker disconnects only this client and keeps its messages."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 from unittest.mock import Mock

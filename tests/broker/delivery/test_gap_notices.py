@@ -1,7 +1,5 @@
 """MQTT 5 gap notices are sent with a message. Together they must not exceed the client's Maximum Packet Size."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

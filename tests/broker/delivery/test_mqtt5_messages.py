@@ -1,7 +1,5 @@
 """MQTT 5 properties, message expiry, clients of different versions, and refused messages."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

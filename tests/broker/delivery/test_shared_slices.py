@@ -1,7 +1,5 @@
 """Packets that are encoded once for many subscribers are the same as those encoded for each."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

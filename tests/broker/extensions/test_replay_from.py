@@ -1,7 +1,5 @@
 """The grammar of replay starts and special topic filters."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime as dt
 

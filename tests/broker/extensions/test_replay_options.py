@@ -1,7 +1,5 @@
 """MQTT 5 user properties for replays, idempotent publishers, gap notices and fetches."""
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 

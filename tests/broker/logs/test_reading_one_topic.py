@@ -1,7 +1,5 @@
 """Reading one topic of a log with thousands of topics should read only a small part of the log."""
 
-from __future__ import annotations
-
 import random
 import shutil
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A subscription gets only messages that were published after it, even if earlier ones become visible later."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Every subscriber receives each topic complete and in order while topic entries change."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A crash leaves reserved offsets unused. Subscribers read past them and are told about them once."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

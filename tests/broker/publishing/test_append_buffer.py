@@ -1,7 +1,5 @@
 """The messages of one turn of the event loop are appended together, with the same result as one by one."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Messages of clients on topics that begin with `$` are in a log like all others. The broker's own messages are not."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

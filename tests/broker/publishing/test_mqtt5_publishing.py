@@ -1,7 +1,5 @@
 """Acknowledgements and CONNACK properties for MQTT 5 publishers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A will is published once: when the connection ends, or after a restart of the broker."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """At QoS 2, the broker syncs each state change before it sends the packet that depends on it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Retained messages that a new subscription still waits for survive a reconnect and a restart."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.broker.harness import BrokerHarness, FakeClient5

@@ -1,7 +1,5 @@
 """`highway sessions show` prints what happened to a session, and the broker's log has the same sentences."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`pub`, `sub` and `fetch` without a broker."""
 
-from __future__ import annotations
-
 import socket
 
 import click

@@ -1,7 +1,5 @@
 """`highway log verify`, `dump`, `gaps`, `repair` and `compact` with data directories in every state."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Read lines from pipes and files in pieces."""
 
-from __future__ import annotations
-
 import os
 import select
 import threading

@@ -1,7 +1,5 @@
 """What the commands say about a broker that was restored from a backup."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """What root's check accepts, the installed broker can read. The files of the machine are below a folder of the test."""
 
-from __future__ import annotations
-
 import grp
 import json
 import os

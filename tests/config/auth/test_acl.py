@@ -1,7 +1,5 @@
 """The `auth: acl:` section of the configuration."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

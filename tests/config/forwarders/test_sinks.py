@@ -1,7 +1,5 @@
 """`sinks:` of the configuration: every option, and mistakes with their places."""
 
-from __future__ import annotations
-
 import os
 import sys
 

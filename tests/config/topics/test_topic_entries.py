@@ -1,7 +1,5 @@
 """Topic entries that overlap, repeat a filter or share a log name."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

@@ -1,7 +1,5 @@
 """The warning about a backup timer that makes no backups."""
 
-from __future__ import annotations
-
 import os
 import time
 

@@ -1,7 +1,5 @@
 """The HTTP API of a running broker, over the socket in its data directory and over TCP."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

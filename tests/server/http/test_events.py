@@ -1,7 +1,5 @@
 """The overview and the tail of a log, polled and as server-sent events."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import zlib

@@ -1,7 +1,5 @@
 """The numbers of a topic for charts."""
 
-from __future__ import annotations
-
 import json
 import math
 import random

@@ -1,7 +1,5 @@
 """`/metrics` of a running broker: every metric of the table, with correct values."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The topic tree: every topic with its newest message, page by page."""
 
-from __future__ import annotations
-
 import random
 import weakref
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Records over HTTP while the disk can't be read: an error, and never an answer that looks complete."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Publishers wait for a slow disk, and the broker's memory stays bounded meanwhile."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

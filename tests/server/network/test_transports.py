@@ -1,7 +1,5 @@
 """Clients over every kind of listener: sessions, back-pressure and time-outs are the same."""
 
-from __future__ import annotations
-
 import queue
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """WebSocket on raw sockets: the handshake, and valid and invalid frames."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib

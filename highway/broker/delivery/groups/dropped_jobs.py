@@ -4,8 +4,6 @@ The jobs stay in their logs. A seek names one position for all logs, so it goes 
 finished jobs after that one. Run the coroutines with `turns.Lookups`.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
@@ -72,7 +70,7 @@ async def position_before(groups: Groups, jobs: list[Unfinished]) -> str | None:
     """Return the `<from>` that brings a group's jobs back; None if there are none. `jobs` has a part for each log."""
     try:
         oldest = await _oldest(groups, jobs)
-    except (StorageError, TimeoutError):
+    except StorageError, TimeoutError:
         return EARLIEST
     if oldest is None:
         return None
@@ -95,7 +93,7 @@ async def takeover_positions(groups: Groups, left: Mapping[bytes, list[Unfinishe
         try:
             if (commit_ms := await _takeover_ms(groups, source, jobs)) is not None:
                 positions[source] = _as_position(groups, commit_ms)
-        except (StorageError, TimeoutError):
+        except StorageError, TimeoutError:
             positions[source] = EARLIEST
     return positions
 

@@ -1,7 +1,5 @@
 """The HTTP server of one node of a cluster, which answers for all of them. Owner: the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -30,7 +30,7 @@ class UserSearch(NamedTuple):
     text: str = ""  # casefolded
 
     @classmethod
-    def of(cls, request: web.Request) -> "UserSearch":
+    def of(cls, request: web.Request) -> UserSearch:
         return cls(request.query.get("claim"), request.query.get("value"), request.query.get("search", "").casefold())
 
     async def names_in(self, records: Iterable[tuple[str, bytes]]) -> list[str]:

@@ -65,7 +65,7 @@ async def published_values(api: Api, request: web.Request) -> web.StreamResponse
         return await _send(request, lines)
 
 
-async def _send(request: web.Request, lines: AsyncGenerator[models.PublishedValues, None]) -> web.StreamResponse:
+async def _send(request: web.Request, lines: AsyncGenerator[models.PublishedValues]) -> web.StreamResponse:
     response = CompressibleStream(request, {"Content-Type": "application/jsonl"})
     turns = Turns()
     try:
@@ -84,9 +84,7 @@ async def _send(request: web.Request, lines: AsyncGenerator[models.PublishedValu
     return response
 
 
-async def _lines(
-    search: RunSearch, field: str, period: Period, steps: Steps
-) -> AsyncGenerator[models.PublishedValues, None]:
+async def _lines(search: RunSearch, field: str, period: Period, steps: Steps) -> AsyncGenerator[models.PublishedValues]:
     async with aclosing(search.runs()) as runs:
         async for topic, run, description in runs:
             values = _values_in(run.within(*period), PublishedField(field, description), steps)
