@@ -1,12 +1,12 @@
 """Describes a topic entry's payloads: fields, timestamps and batching. `highway.readings` decodes by these rules."""
 
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 SENML = "senml"  # the value of the `readings` key for payloads that are SenML packs (RFC 8428)
 SENML_TIME = "bt"
 
 # The path of a value in a payload, or alternative paths of which the first one present is used.
-Paths: TypeAlias = str | tuple[str, ...]
+type Paths = str | tuple[str, ...]
 
 
 def as_paths(written: str | list[str]) -> Paths:

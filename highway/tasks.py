@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from highway.clock import Clock
 
@@ -26,7 +26,6 @@ from highway.clock import Clock
 if TYPE_CHECKING:
     import asyncio
 
-T = TypeVar("T")
 
 logger = logging.getLogger("highway.tasks")
 
@@ -101,7 +100,7 @@ class Tasks:
 
     # Starting and stopping.
 
-    def start(
+    def start[T](
         self, name: str, work: Coroutine[Any, Any, T], *, loop: asyncio.AbstractEventLoop | None = None
     ) -> asyncio.Task[T]:
         """Run `work` once as a task, by default in the running loop. `close` stops it, unless its owner has."""

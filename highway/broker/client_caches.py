@@ -7,11 +7,9 @@ Owner: the event loop.
 """
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from .topic_tables import MAX_NAME_BYTES
-
-T = TypeVar("T")
 
 MAX_CACHED_BYTES = 32 * 1024 * 1024
 # The maximum number of entries in one cache. For a reader of 100,000 topics, it is cheaper to compute results again (up
@@ -28,7 +26,7 @@ class ClientCaches:
         self._counted: dict[int, tuple[dict[bytes, Any], int]] = {}  # id(cache) -> (cache, counted bytes)
         self.total = 0
 
-    def remember(self, cache: dict[bytes, T], name: bytes, value: T) -> T:
+    def remember[T](self, cache: dict[bytes, T], name: bytes, value: T) -> T:
         """Cache `value` unless `name` is too long, and return it.
 
         This may first clear any cache, including this one.

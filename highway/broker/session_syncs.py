@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import TypeAlias
 
 from highway.errors import DiskFullError, StorageError
 from highway.foundations.coroutines import answer_to, run, wait_for
@@ -12,7 +11,7 @@ from .turns import Scheduler
 
 STORE_RETRY_S = 1.0
 
-Puts: TypeAlias = "list[tuple[bytes, bytes | None]]"
+type Puts = "list[tuple[bytes, bytes | None]]"
 """Changes of the stored state: keys with their new values, or None to delete a key."""
 
 

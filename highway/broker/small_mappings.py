@@ -12,10 +12,7 @@ A mapping that usually has one item is changed only with `with_item` and `withou
 """
 
 from collections.abc import Iterator, Mapping
-from typing import Any, NoReturn, TypeVar
-
-K = TypeVar("K")
-V = TypeVar("V")
+from typing import Any, NoReturn
 
 
 class _NoItems(dict[Any, Any]):
@@ -30,7 +27,7 @@ class _NoItems(dict[Any, Any]):
 NO_ITEMS: Any = _NoItems()
 
 
-class OneItem(Mapping[K, V]):
+class OneItem[K, V](Mapping[K, V]):
     """A mapping with one item, which never changes."""
 
     __slots__ = ("key", "value")
@@ -65,7 +62,7 @@ class OneItem(Mapping[K, V]):
         return ((self.key, self.value),)
 
 
-def with_item(mapping: Mapping[K, V], key: K, value: V) -> Mapping[K, V]:
+def with_item[K, V](mapping: Mapping[K, V], key: K, value: V) -> Mapping[K, V]:
     """Return the mapping with an item added or replaced. The argument may be modified, so use only the result."""
     if type(mapping) is dict:
         mapping[key] = value
@@ -75,7 +72,7 @@ def with_item(mapping: Mapping[K, V], key: K, value: V) -> Mapping[K, V]:
     return {**mapping, key: value}
 
 
-def without(mapping: Mapping[K, V], key: K) -> Mapping[K, V]:
+def without[K, V](mapping: Mapping[K, V], key: K) -> Mapping[K, V]:
     """Return the mapping without `key`. The argument may be modified, so use only the result."""
     if type(mapping) is dict:
         mapping.pop(key, None)

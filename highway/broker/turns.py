@@ -19,14 +19,12 @@ from collections.abc import Awaitable, Callable, Generator, Hashable, Iterable
 from dataclasses import dataclass
 from functools import partial
 from types import coroutine
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol
 
 from highway.clock import Clock
 from highway.errors import StorageError
 from highway.foundations.waiting_line import WaitingLine
 from highway.storage import Log, RecordBatch
-
-T = TypeVar("T")
 
 # Time that deliveries from the logs, and lookups, may each use in one turn of the event loop. It is also the delay that
 # they cause for live messages. One session uses one or two milliseconds at most.
@@ -140,7 +138,7 @@ class Deliveries:
 # The number of read slots: four per storage thread. One batch is being read, one is queued, and two are being sent.
 MAX_READS = 8
 
-Done: TypeAlias = "Callable[[RecordBatch | StorageError], None]"
+type Done = "Callable[[RecordBatch | StorageError], None]"
 
 
 @dataclass(slots=True, eq=False)
@@ -243,7 +241,7 @@ def let_others_run() -> Generator[None, object]:
     yield
 
 
-async def for_each_in_lookup(items: Iterable[T], call: Callable[[T], object]) -> None:
+async def for_each_in_lookup[T](items: Iterable[T], call: Callable[[T], object]) -> None:
     """Call `call` with each item, and `let_others_run` after every STEP_ITEMS."""
     for number, item in enumerate(items, 1):
         call(item)
@@ -309,7 +307,7 @@ class Lookups:
         self._free = MAX_LOOKUP_READS
         self._is_due = False
 
-    def run(
+    def run[T](
         self,
         client: Hashable,
         create: Callable[[], Awaitable[T]],

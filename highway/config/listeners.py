@@ -2,7 +2,7 @@
 
 import time
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import ValidationError
 
@@ -16,8 +16,6 @@ from highway.config.schema import HttpSection, ListenerSection, TlsSection
 from highway.config.sections import Section
 from highway.config.tls.certificates import check_files
 from highway.config.tls.preshared_keys import KeyFileError, read_key_file
-
-S = TypeVar("S", bound=Section)
 
 _BACKEND_LOGIN: KeyPath = ("auth", "backend", "login")
 
@@ -93,7 +91,7 @@ def _asks_about_logins(document: Document) -> bool:
     return any(document.node_at(key) is not None for key in (("auth", "plugins"), _BACKEND_LOGIN))
 
 
-def _valid(section: type[S], value: object, document: Document) -> S | None:
+def _valid[S: Section](section: type[S], value: object, document: Document) -> S | None:
     """Validate `value` as a `section`. Return None if it is missing or invalid; the errors are reported elsewhere."""
     try:
         return section.model_validate(value, context=document.folder)

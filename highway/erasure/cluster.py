@@ -18,7 +18,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from highway.config import Settings
 from highway.config.forwarders.bridges import TopicRule
@@ -36,8 +36,6 @@ from highway.storage.disk.filesystem import storage_error
 from . import directory
 from .directory import Erasure
 from .work_folder import Notes, WorkFolder
-
-T = TypeVar("T")
 
 _ELECTION_S = 30.0  # a request is repeated for this long, which lets the servers replace a dead leader
 _RETRY_S = 1.0
@@ -173,7 +171,7 @@ class ClusterErasure:
         if moved.damaged:
             raise StorageError(f"{location_of(source)} is damaged: {moved.damaged[0]}", "see docs/erasure.md")
 
-    def _ask(self, request: Callable[..., Awaitable[T]], *arguments: Any) -> T:
+    def _ask[T](self, request: Callable[..., Awaitable[T]], *arguments: Any) -> T:
         """Call `request` with a new link to the NATS servers, and with `arguments`. It must be safe to repeat."""
         storage = self.cluster.storage
 

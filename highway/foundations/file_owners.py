@@ -12,9 +12,6 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
-
-T = TypeVar("T")
 
 _libc = ctypes.CDLL(None)  # Python's os module lacks setfsuid(2), and its seteuid() would change all threads
 _users: list[tuple[int, int]] = []  # (uid, gid) of each active `creating_for`
@@ -30,7 +27,7 @@ def creating_for(uid: int, gid: int) -> Iterator[None]:
         _users.remove((uid, gid))
 
 
-def create_entry(create: Callable[..., T], path: Path, *arguments: int) -> T:
+def create_entry[T](create: Callable[..., T], path: Path, *arguments: int) -> T:
     """Call `create(path, *arguments)`, as the parent directory's owner if `creating_for` is active for that user.
 
     `create` must accept `dir_fd`, as `os.open` and `os.mkdir` do. Its result is returned.

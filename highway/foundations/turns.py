@@ -18,11 +18,9 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from itertools import islice
 from operator import itemgetter
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from highway.clock import Clock
-
-T = TypeVar("T")
 
 _TURN_S = 0.001
 STEP_ITEMS = 200  # suits items that take about 20 us each, such as alarms
@@ -52,7 +50,7 @@ class Turns:
             await asyncio.sleep(0)
             self._end = time.monotonic() + _TURN_S
 
-    async def parts_of(self, items: Iterable[T]) -> AsyncIterator[list[T]]:
+    async def parts_of[T](self, items: Iterable[T]) -> AsyncIterator[list[T]]:
         """Yield a copy of `items` in short lists. Use it where an item takes less time than a look at the clock."""
         copied = list(items)
         for start in range(0, len(copied), STEP_ITEMS):
@@ -60,7 +58,7 @@ class Turns:
             yield copied[start : start + STEP_ITEMS]
 
 
-async def in_turns(items: Iterable[T]) -> AsyncIterator[T]:
+async def in_turns[T](items: Iterable[T]) -> AsyncIterator[T]:
     """Iterate over `items`, yielding to the event loop before the first item and then once per millisecond."""
     end = 0.0
     for item in items:
@@ -70,7 +68,7 @@ async def in_turns(items: Iterable[T]) -> AsyncIterator[T]:
         yield item
 
 
-async def in_steps(items: Iterable[T]) -> AsyncIterator[T]:
+async def in_steps[T](items: Iterable[T]) -> AsyncIterator[T]:
     """Yield the items, and let other tasks run after every `STEP_ITEMS`. Don't modify `items` meanwhile."""
     for number, item in enumerate(items, 1):
         yield item
@@ -78,7 +76,7 @@ async def in_steps(items: Iterable[T]) -> AsyncIterator[T]:
             await asyncio.sleep(0)
 
 
-async def first_in_order(rows: Sequence[T], key: Callable[[T], Any], count: int, *, is_reversed: bool) -> list[T]:
+async def first_in_order[T](rows: Sequence[T], key: Callable[[T], Any], count: int, *, is_reversed: bool) -> list[T]:
     """Return the first `count` rows in the order of `key`, yielding to the event loop while sorting."""
     count = min(count, len(rows))  # a count from a request may be too large for `islice` on a 32-bit system
     parts = []
@@ -96,7 +94,7 @@ class GrowingTurns:
         self._monotonic = clock.monotonic
         self._turn_ends = 0.0
 
-    async def of(self, items: Sequence[T]) -> AsyncIterator[Sequence[T]]:
+    async def of[T](self, items: Sequence[T]) -> AsyncIterator[Sequence[T]]:
         """Yield the items in parts, with turns for the clients between them."""
         for start in range(0, len(items), STEP_ITEMS):
             if (paused_at := self._monotonic()) >= self._turn_ends:

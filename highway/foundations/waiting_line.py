@@ -8,9 +8,6 @@ the patient ones. So a line that has become slow gives most turns to its newest 
 
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
-from typing import Generic, TypeVar
-
-T = TypeVar("T", bound=Hashable)
 
 # A longer wait means overload. Clients are far more patient than this, and an idle broker is far quicker.
 SHORT_WAIT_S = 0.5
@@ -18,7 +15,7 @@ SHORT_WAIT_S = 0.5
 TURNS_PER_ROUND = 4
 
 
-class WaitingLine(Generic[T]):
+class WaitingLine[T: Hashable]:
     """Requests that wait for their turn. Not thread-safe."""
 
     def __init__(self, now: Callable[[], float]) -> None:

@@ -7,15 +7,14 @@ it.
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from typing import TypeAlias
 
 from .client_keys import ClientKeys, is_client_key
 from .format import Put
 
 # Decides which change to a key is newer: (append number, node id). The node id breaks ties.
-Rank: TypeAlias = tuple[int, int]
+type Rank = tuple[int, int]
 # (rank, value) of a key's latest change. The value is None if the key is deleted.
-Value: TypeAlias = "tuple[Rank, bytes | None]"
+type Value = "tuple[Rank, bytes | None]"
 
 _NO_VALUE: Value = ((0, 0), None)
 _HEAD_BYTES = 24  # the encoding overhead of each key in a checkpoint

@@ -6,7 +6,6 @@ finds them without scanning all other messages. It is built on first use, so it 
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Sequence
-from typing import TypeAlias
 
 from highway.foundations.matching import has_wildcard
 from highway.storage import RecordBatch
@@ -14,7 +13,7 @@ from highway.storage import RecordBatch
 from .format import Position
 from .index import MAX_FILTERS, weight_of
 
-Message: TypeAlias = tuple[RecordBatch, Position]  # a stream message's records and end position
+type Message = tuple[RecordBatch, Position]  # a stream message's records and end position
 
 _SLOTS = 1 << 16  # topic levels are hashed into this many slots, which bounds the size of the index
 

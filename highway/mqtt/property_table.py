@@ -5,7 +5,7 @@ The codec is in `properties.py`. This part is separate, because mypyc can't comp
 
 import enum
 from collections.abc import Callable, Sequence
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from highway.errors import MqttError, ProtocolError
 from highway.mqtt.reason_codes import PacketType
@@ -110,10 +110,7 @@ class PropertyId(enum.IntEnum):
         )
 
 
-T = TypeVar("T")
-
-
-class _Field(Generic[T]):
+class _Field[T]:
     """An attribute for one property. It is None if the property is absent. Setting None removes the property."""
 
     __slots__ = ("_key",)

@@ -2,15 +2,13 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Self, TypeVar
+from typing import Self
 
 from highway.errors import MalformedPacketError, ProtocolError
 from highway.mqtt.properties import Properties, encode_block, read_properties
 from highway.mqtt.reason_codes import REASON_CODES, V5, PacketType, ReasonCode
 from highway.mqtt.topics import SHARE_PREFIX, validate_topic_filter
 from highway.mqtt.wire import FieldReader, encode_binary, packet_bytes
-
-T = TypeVar("T")
 
 MAX_FILTERS = 10_000  # the limit on topic filters per packet; handling that many takes 0.1 s
 
@@ -76,7 +74,7 @@ def _encode(packet_type: PacketType, version: int, packet_id: int, properties: P
     return packet_bytes(packet_type, head + payload)
 
 
-def _read_all(reader: FieldReader, read: Callable[[], T], packet: str, rule: str) -> list[T]:
+def _read_all[T](reader: FieldReader, read: Callable[[], T], packet: str, rule: str) -> list[T]:
     """Read the payload of SUBSCRIBE or UNSUBSCRIBE, which must not be empty."""
     found: list[T] = []
     while not found or not reader.at_end():

@@ -9,7 +9,7 @@ from array import array
 from collections.abc import Generator, Iterator, Sequence
 from itertools import chain, compress, islice, repeat
 from operator import contains, gt, itemgetter, le, mul, sub, truediv
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple
 
 import zstandard
 from pydantic_core import from_json
@@ -19,8 +19,7 @@ from highway.foundations.compression import compressor
 from .blocks import BINARY, DECIMALS, HEAD, JSON, TYPECODES, VERSION, Keys
 from .values import EXACT_IN_FLOAT
 
-T = TypeVar("T")
-Steps: TypeAlias = Generator[None, None, T]  # a generator that yields where it may be paused, and returns a T
+type Steps[T] = Generator[None, None, T]  # a generator that yields where it may be paused, and returns a T
 
 # An object or list that would exceed one of the next four limits is stored whole, as JSON. This bounds the number of
 # columns, even if every payload has new keys.

@@ -4,11 +4,11 @@ from array import array
 from collections.abc import Iterable, Sequence
 from itertools import compress, islice
 from operator import itemgetter, ne
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from .selection import NO_END
 
-Reading: TypeAlias = tuple[int, float]  # Unix time in ms, value
+type Reading = tuple[int, float]  # Unix time in ms, value
 
 
 class Reach(NamedTuple):

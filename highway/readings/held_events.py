@@ -6,7 +6,7 @@ The module `holding` has the rules that turn these events into durations.
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import compress
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from .quality import QualityReader
 from .runs import Run
@@ -21,7 +21,7 @@ ONLINE = 4
 OFFLINE = 8
 ANY_VALUE = GOOD_VALUE | BAD_VALUE
 
-Event: TypeAlias = tuple[int, int, float]  # Unix time in ms, flags, and the value if it is good
+type Event = tuple[int, int, float]  # Unix time in ms, flags, and the value if it is good
 
 
 class Events(NamedTuple):

@@ -6,7 +6,7 @@ middle of a span duplicates no reading. The module `coverage` derives from a mar
 
 import json
 import zlib
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from highway.descriptions import Description, Paths
 from highway.storage import RecordBatch
@@ -17,7 +17,7 @@ MARK_TOPIC = b"$log/history"  # no client can publish below $log/, so no block h
 MARK_FILTERS = frozenset([MARK_TOPIC])  # lets the topic index skip batches without a mark
 _VERSION = 1
 
-MarkedKeys: TypeAlias = tuple[Paths | int | None, ...]
+type MarkedKeys = tuple[Paths | int | None, ...]
 
 
 def time_keys_of(description: Description) -> MarkedKeys:

@@ -3,12 +3,12 @@
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
-from typing import Any, TypeAlias
+from typing import Any
 
 from . import senml
 from .decoding import MAX_LISTED_DEPTH, MAX_LISTED_ITEMS, parse_payloads
 
-_Kind: TypeAlias = tuple[tuple[str | int, ...], type]  # the keys that lead to a value, and its type
+type _Kind = tuple[tuple[str | int, ...], type]  # the keys that lead to a value, and its type
 
 RARE_EXAMPLES = 200  # the number of values from which a field's type is guessed
 _GROUP_PAYLOADS = 256

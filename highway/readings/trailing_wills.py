@@ -7,7 +7,6 @@ at most CLOCK_TOLERANCE_MS here.
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from highway.descriptions import Description
 
@@ -17,7 +16,7 @@ from .runs import Run
 from .times import CLOCK_TOLERANCE_MS, to_time_ms, zone_named
 from .wills import ONLINE_PATH, is_death
 
-Place: TypeAlias = tuple[int, ...]  # see `Run.place`
+type Place = tuple[int, ...]  # see `Run.place`
 
 
 def count_trailing_wills(run: Run, description: Description) -> int:

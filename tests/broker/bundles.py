@@ -1,7 +1,5 @@
 """Build and send bundles, as the bridge of another Highway does."""
 
-from typing import TypeAlias
-
 from highway.broker.extensions.bundle import Bundle, encode_bundle
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
@@ -9,7 +7,7 @@ from tests.harness import packets5
 
 ENTRIES = ((b"a/#", "a", Durability.BALANCED), (b"b/#", "b", Durability.SAFE))
 # Sequence, flags, topic name, properties, payload.
-Bundled: TypeAlias = tuple[int, int, bytes, bytes, bytes]
+type Bundled = tuple[int, int, bytes, bytes, bytes]
 
 
 def bundled(*sequences: int, topic: bytes = b"a/1", flags: int = 1) -> list[Bundled]:

@@ -1,7 +1,7 @@
 """The messages of one turn, on their way from the publishers through a log to its live readers."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from highway.broker.message import Message
 from highway.mqtt import PublishColumns
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 # A message in a backlog: (offset, order of arrival, the record or None). A plain tuple, because a NamedTuple takes twice
 # the time.
-BacklogEntry: TypeAlias = "tuple[int, int, Record | None]"
+type BacklogEntry = "tuple[int, int, Record | None]"
 
 
 class Batch(PublishColumns):

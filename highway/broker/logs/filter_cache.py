@@ -6,16 +6,13 @@ this cache.
 """
 
 from collections.abc import Callable, Iterable
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 # The cache is limited, because clients can invent any number of filters.
 MAX_SHAPES = 4096
 MAX_LEVELS = 32
 
 
-class FilterCache(Generic[T]):
+class FilterCache[T]:
     """A cache for `compute(filter)`. The result must depend only on how the filter overlaps the `known` filters."""
 
     def __init__(self, known: Iterable[bytes], compute: Callable[[bytes], T]) -> None:

@@ -5,7 +5,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from heapq import heappop, heappush
 from itertools import islice
-from typing import TypeAlias
 
 from highway.broker.extensions.replay_requests import TOPIC_FILTER_INVALID, From, FromKind
 from highway.broker.logs.feed import Feed
@@ -16,8 +15,8 @@ from highway.foundations.coroutines import answer_to, wait_for
 from highway.mqtt.topics import matches
 from highway.storage import Log, RecordBatch
 
-Starts: TypeAlias = "dict[Feed, int]"
-Match: TypeAlias = tuple[int, int]  # commit time and offset of a message
+type Starts = "dict[Feed, int]"
+type Match = tuple[int, int]  # commit time and offset of a message
 
 # How many matches (120 bytes each) a search for the last n messages buffers in all logs together, and the minimum
 # buffer size for each log.

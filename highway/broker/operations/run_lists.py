@@ -5,9 +5,8 @@ an alarm. None overstates it, which could cause a false alarm.
 """
 
 from collections.abc import Iterable
-from typing import TypeAlias
 
-Runs: TypeAlias = list[tuple[int, int]]  # (start, end) in milliseconds
+type Runs = list[tuple[int, int]]  # (start, end) in milliseconds
 
 MAX_RUNS = 100
 _EXACT_RUNS = 10  # the newest runs are never merged, because their readings may be evaluated again after a crash

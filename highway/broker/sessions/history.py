@@ -2,12 +2,12 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from typing import Any
 
 from highway.storage import Gap
 
 # Maps the text of each event to (commit time of its last occurrence, count), oldest event first.
-Events: TypeAlias = "dict[str, tuple[int, int]]"
+type Events = "dict[str, tuple[int, int]]"
 
 # Maximum number of recent gaps and of distinct events that a session's history keeps for operators.
 MAX_MISSED = 20

@@ -8,7 +8,6 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from itertools import product
-from typing import TypeAlias
 
 from highway.broker.access.authorisation import CLIENT_ID, USERNAME, AclRule, Permission, User, UserPrefix
 from highway.broker.access.claims import PLACEHOLDER, is_fit
@@ -18,8 +17,8 @@ from highway.config.advice.optional_topics import OptionalTopics
 from highway.mqtt.topics import intersection, levels_cover, split_levels
 
 # The clients that a rule applies to: (user, client id, listener, anonymous). None matches any value.
-_Clients: TypeAlias = tuple[object, ...]
-_Claims: TypeAlias = frozenset[tuple[str, str]]  # the (name, value) of each claim that a rule requires
+type _Clients = tuple[object, ...]
+type _Claims = frozenset[tuple[str, str]]  # the (name, value) of each claim that a rule requires
 _READING = frozenset(Permission) - {Permission.PUBLISH}
 
 

@@ -3,7 +3,7 @@
 import re
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Annotated, Any, Literal, Self, TypeAlias
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import (
     AfterValidator,
@@ -39,7 +39,7 @@ PayloadField = Annotated[
     BeforeValidator(lambda value: str(value) if type(value) is int else value),  # YAML reads a list index as an int
     matching(FIELD_PATTERN, "is not a field: write speed_kmh, gps.lat or axles.0"),
 ]
-ValueType: TypeAlias = Literal["float", "integer", "boolean", "text"]
+ValueType = Literal["float", "integer", "boolean", "text"]  # as a `type`, it would get its own entry in the schema
 # None is never written out, so a release without the key can read a stored entry that had 0 or `false`.
 _DEFAULT_AS_NONE = AfterValidator(lambda value: value or None)
 _MAX_PATHS = 16

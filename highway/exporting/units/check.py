@@ -6,7 +6,7 @@ because they are free text: `°C` and `degC` may be the same.
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from highway.descriptions import Description
 from highway.exporting.columns import SqlError
@@ -20,7 +20,7 @@ from .plans import OpaqueError
 from .shadows import MixtureError
 from .statement import Sighting, Statement
 
-_Readers: TypeAlias = dict[str, list[tuple[Column, FieldReader]]]  # by the name of a field
+type _Readers = dict[str, list[tuple[Column, FieldReader]]]  # by the name of a field
 
 _MAX_UNITS = 8  # for each column; devices choose the units, and could send any number of them
 _MAX_UNIT_CHARS = 40

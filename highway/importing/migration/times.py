@@ -8,16 +8,16 @@ a minute ago could look 60 days old. Unix times, durations and times on another 
 import json
 import re
 from collections.abc import Callable, Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 from highway.bridge.value_records import DIGEST_BYTES
 from highway.foundations import stored_keys as keys
 from highway.storage import Engine
 
 # Returns the Unix time of a commit time.
-WallMs: TypeAlias = Callable[[int], int]
+type WallMs = Callable[[int], int]
 # Returns a stored value with Unix times in place of its commit times.
-Converter: TypeAlias = Callable[[bytes, WallMs], bytes]
+type Converter = Callable[[bytes, WallMs], bytes]
 
 _TIME_BYTES = 8
 _HAS_MESSAGE = 0x80  # in the first byte of an `IN_FLIGHT` value

@@ -8,12 +8,10 @@ instead, because the value may have been meant to restrict access.
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from highway.config.sections import valid_filter
 from highway.mqtt.wire import text_fault
-
-T = TypeVar("T")
 
 # The `acltype` values, in lower case. SEND, RECEIVE and SUBSCRIBE are the keys of `defaultACLAccess`.
 SEND, RECEIVE = "publishclientsend", "publishclientreceive"
@@ -74,7 +72,7 @@ class _Object:
     def place_of(self, key: str) -> str:
         return f"{self._place}.{key}".removeprefix(".")
 
-    def get(self, key: str, kind: type[T]) -> T | None:
+    def get[T](self, key: str, kind: type[T]) -> T | None:
         value = self._values.get(key.lower())
         if value is not None and type(value) is not kind:
             raise ValueError(f"{self.place_of(key)}: {_KINDS[kind]} is expected")

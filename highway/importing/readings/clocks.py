@@ -5,14 +5,14 @@ from contextlib import suppress
 from datetime import date, datetime, time, timedelta, tzinfo
 from functools import lru_cache
 from itertools import product
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from highway.readings.time_patterns import with_leading_zeros
 
 from .zones import zone_or_abbreviation
 
 # A date and time, and its zone abbreviation, if any. The datetime is aware only if the text has UTC or an offset.
-Timestamp: TypeAlias = tuple[datetime, str | None]
+type Timestamp = tuple[datetime, str | None]
 
 CLOCK = re.compile(
     r"(?P<hour>\d\d?)[:.](?P<minute>\d\d)(?:[:.](?P<second>\d\d)(?:[.,](?P<fraction>\d+))?)?"

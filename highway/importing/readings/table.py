@@ -1,12 +1,12 @@
 """The interface and the error class that the readers of all file formats share."""
 
 from collections.abc import Callable, Iterator
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 from highway.errors import HighwayError
 
-Cells: TypeAlias = dict[str, Any]  # one row, keyed by column name
-Advance: TypeAlias = Callable[[int], None]  # moves a progress bar
+type Cells = dict[str, Any]  # one row, keyed by column name
+type Advance = Callable[[int], None]  # moves a progress bar
 
 _QUOTED_CHARS = 60
 

@@ -125,7 +125,7 @@ class PasswordChecker:
 
         Call this before any check.
         """
-        self._key, self._correct = earlier._key, earlier._correct  # noqa: SLF001  the same class
+        self._key, self._correct = earlier._key, earlier._correct
 
     def hash_of(self, user: str, listener: str) -> str | None:
         """Return the hash in the listener's password file; None for an unknown user."""

@@ -2,11 +2,11 @@
 
 import shlex
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from highway.config.changes.plan import Change
 
-Rename: TypeAlias = tuple[str, str]  # (old name, new name); a group has its full name
+type Rename = tuple[str, str]  # (old name, new name); a group has its full name
 
 UNKNOWN_NAME = "NEW_NAME"  # stands for the new name if several fit
 _KEYS_SHOWN = 10

@@ -12,7 +12,6 @@ import time
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
-from typing import TypeAlias
 
 from highway.alarms.monitor import Monitor
 from highway.broker import Broker
@@ -38,7 +37,7 @@ _ANSWER_S = 10.0
 _WAIT_S = 0.5  # of a request; a small site needs a few milliseconds
 _QUESTION = "known_names"
 
-_Asked: TypeAlias = tuple[bool, str, str]  # `Address.is_user`, the name, and the client that has asked for its commands
+type _Asked = tuple[bool, str, str]  # `Address.is_user`, the name, and the client that has asked for its commands
 
 
 class WithheldCommands:

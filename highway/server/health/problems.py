@@ -14,7 +14,7 @@ import math
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from highway.config.files.units import format_duration
 
@@ -38,7 +38,7 @@ class AlertListener(Protocol):
     def tell(self, sentence: str, *, urgent: bool, on_sent: Callable[[], None] = ...) -> None: ...
 
 
-Listeners: TypeAlias = Mapping[Hashable, AlertListener]
+type Listeners = Mapping[Hashable, AlertListener]
 
 
 @dataclass(eq=False)

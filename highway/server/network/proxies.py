@@ -11,11 +11,11 @@ import re
 import struct
 from collections.abc import Callable, Iterable
 from ipaddress import IPv4Address, IPv6Address, ip_address
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from highway.errors import HighwayError
 
-Address: TypeAlias = tuple[str, int]  # IP address and port
+type Address = tuple[str, int]  # IP address and port
 
 _V1_START = b"PROXY "
 _V1_MAX_BYTES = 107

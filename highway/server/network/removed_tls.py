@@ -7,7 +7,6 @@ have deleted these files, which must not block reloads. The section then keeps w
 import logging
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from highway.config import Settings
 from highway.config.problems import KeyPath
@@ -16,8 +15,6 @@ from highway.errors import HighwayError
 
 logger = logging.getLogger("highway.server")
 
-T = TypeVar("T")
-
 
 def removed_tls(in_force: Settings) -> dict[KeyPath, list[Path]]:
     """Return those `tls_files` that the configuration no longer names, and that therefore nothing has checked."""
@@ -25,7 +22,7 @@ def removed_tls(in_force: Settings) -> dict[KeyPath, list[Path]]:
     return {key: files for key, files in sections if not all(file in in_force.digests for file in files)}
 
 
-def reload_or_keep(owner: str, load: Callable[[], T], loaded: T) -> T:
+def reload_or_keep[T](owner: str, load: Callable[[], T], loaded: T) -> T:
     """Return the result of `load` for a removed section, or `loaded` if its files are unusable."""
     try:
         return load()

@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from hashlib import sha256
 from operator import attrgetter
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from highway.broker.core import Puts
 from highway.broker.devices import MAX_TOPIC_BYTES
@@ -43,7 +43,7 @@ TIMEOUT_KEYS = "t"
 
 _OFFSET = attrgetter("offset")
 
-Declaration: TypeAlias = tuple[str, int | None, int]  # the name, alias and data type of a metric
+type Declaration = tuple[str, int | None, int]  # the name, alias and data type of a metric
 
 
 class Birth(NamedTuple):

@@ -10,7 +10,7 @@ line breaks in strings, so a message can't be split into lines before it is pars
 import math
 import re
 from collections.abc import Iterator
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from highway.config.forwarders.unpack import TIME_FIELD
 from highway.readings.times import to_time_ms
@@ -18,7 +18,7 @@ from highway.readings.times import to_time_ms
 from .readings import Format, PackedMessage, UnfitError, Unpacked, as_json
 from .template import MisfitError
 
-Value: TypeAlias = str | int | float | bool
+type Value = str | int | float | bool
 
 MEASUREMENT = "measurement"
 

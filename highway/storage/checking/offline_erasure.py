@@ -13,7 +13,7 @@ repeated erasure finds the remaining records, and performs steps 3 and 4 even if
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from highway.clock import SystemClock
 from highway.errors import CorruptionError, StorageError
@@ -38,7 +38,7 @@ from .offline_compaction import seal, write_tails
 from .offline_repair import open_quietly
 
 # Opens a progress bar, given a label and the total bytes. Its context yields a function that advances the bar.
-Show: TypeAlias = Callable[[str, int], AbstractContextManager[Callable[[int], None]]]
+type Show = Callable[[str, int], AbstractContextManager[Callable[[int], None]]]
 
 # Use small journal files and create no RESERVE file, to leave disk space for rewriting a segment.
 _FRUGAL = StorageSettings(journal_file_bytes=256 * KIB, reserve_bytes=0)

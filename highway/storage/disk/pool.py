@@ -10,12 +10,10 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from highway.foundations.coroutines import answer_to
 from highway.foundations.process import lower_thread_priority
-
-T = TypeVar("T")
 
 
 class Handle(Protocol):
@@ -104,7 +102,7 @@ class Pool:
         for thread in self._threads:
             thread.start()
 
-    def submit(self, work: Callable[[], T], done: Callable[[T | Exception], object] | None = None) -> None:
+    def submit[T](self, work: Callable[[], T], done: Callable[[T | Exception], object] | None = None) -> None:
         """Run `work` in a pool thread, then `done` with its result or its exception in the loop thread."""
 
         def task() -> None:
@@ -121,7 +119,7 @@ class Pool:
         else:
             self._pending.append(task)
 
-    async def call(self, work: Callable[[], T]) -> T:
+    async def call[T](self, work: Callable[[], T]) -> T:
         """Run `work` in a pool thread, and return its result or raise its exception."""
         outcome: T | Exception = await answer_to(partial(self.submit, work))
         if isinstance(outcome, Exception):

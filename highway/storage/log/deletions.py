@@ -7,7 +7,6 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TypeAlias
 
 from highway.errors import DiskFullError, ReadOnlyError
 from highway.foundations.coroutines import answer_to, wait_for_all
@@ -20,7 +19,7 @@ ORDER = "order"  # a command of an operator
 COMPACTION = "compaction"  # `cleanup: compact`; it doesn't move the log start
 
 # Arguments: name of the log, its new start, reason, `proceed`. See `interface.Engine.before_retention`.
-BeforeRetention: TypeAlias = Callable[[str, int, str, Callable[[], None]], None]
+type BeforeRetention = Callable[[str, int, str, Callable[[], None]], None]
 
 _logger = logging.getLogger(__name__)
 

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from operator import attrgetter
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from highway.storage.segment.format import SEGMENT_HEADER_BYTES
 
@@ -19,7 +19,7 @@ from .segment_facts import SegmentFacts
 from .size_limit import choose_segments
 
 # A log, the facts of its segments, and a reason for each segment to delete, from the oldest on.
-Plan: TypeAlias = tuple[Log, list[SegmentFacts], list[str]]
+type Plan = tuple[Log, list[SegmentFacts], list[str]]
 
 
 class Round(NamedTuple):

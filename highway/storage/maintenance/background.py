@@ -1,13 +1,12 @@
 """Background work of the storage, done in small steps to limit its disk bandwidth and CPU time."""
 
 from collections.abc import Callable, Generator
-from typing import TypeAlias
 
 from highway.storage.core import Core
 
 # Each step of a task runs in the thread pool, up to the next `yield`. The task yields either the number of bytes that
 # the step has read, or a function that the loop thread calls before the next step.
-Task: TypeAlias = Generator[int | Callable[[], None]]
+type Task = Generator[int | Callable[[], None]]
 
 
 class Background:

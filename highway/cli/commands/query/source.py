@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import click
 
@@ -31,7 +31,7 @@ from highway.readings.runs import BlockPart, Run
 from highway.readings.selection import Part, Period, Selection, may_use_history, searched
 from highway.storage.gaps import join_ranges
 
-Sample: TypeAlias = Iterator[tuple[Description, Any]]  # parsed payloads, each with the payload description of its log
+type Sample = Iterator[tuple[Description, Any]]  # parsed payloads, each with the payload description of its log
 
 # Columns are discovered from this many readings at each end of the range, shared among all logs.
 _SAMPLE_READINGS = 2000
