@@ -17,15 +17,10 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
+lazy import asyncio
 
 from highway.clock import Clock
-
-# asyncio is imported only by the functions that need it. CLI commands load this module through the storage and
-# broker packages, need no event loop, and would be slowed down by the import.
-if TYPE_CHECKING:
-    import asyncio
-
 
 logger = logging.getLogger("highway.tasks")
 
@@ -55,8 +50,6 @@ async def stop_tasks(*tasks: asyncio.Future[Any] | None) -> None:
     cleanup may hang on a peer. That also interrupts a cleanup that is merely slow. So don't wait for a last write in
     the task's `finally`: store the state after this function has returned, as `DeviceWatch.close` does.
     """
-    import asyncio  # noqa: PLC0415
-
     started = [task for task in tasks if task is not None]
     while running := [task for task in started if not task.done()]:
         for task in running:
@@ -104,8 +97,6 @@ class Tasks:
         self, name: str, work: Coroutine[Any, Any, T], *, loop: asyncio.AbstractEventLoop | None = None
     ) -> asyncio.Task[T]:
         """Run `work` once as a task, by default in the running loop. `close` stops it, unless its owner has."""
-        import asyncio  # noqa: PLC0415
-
         task = (loop or asyncio.get_running_loop()).create_task(work, name=name)
         self.watch(name, task)
         return task
@@ -125,7 +116,6 @@ class Tasks:
 
         After a failure, restart `work` with exponential backoff.
         """
-        import asyncio  # noqa: PLC0415
 
         async def attempt() -> None:
             try:

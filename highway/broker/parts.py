@@ -19,6 +19,10 @@ from .logs.router import Router
 from .peers import Peers
 from .publishing.dispatcher import Dispatcher
 from .publishing.retained import Retained
+lazy from .cluster.feed import SharedFeed
+lazy from .cluster.groups import SharedGroup
+lazy from .cluster.node import ClusterPeers
+lazy from .cluster.retained import SharedRetained
 
 
 class Parts(NamedTuple):
@@ -36,11 +40,6 @@ def parts_for(storage: Engine) -> Parts:
     """Return the single-broker or the cluster components, depending on the storage engine."""
     if storage.cluster is None:
         return Parts(Peers(), Feed, Group, Retained, _start_alone)
-    from .cluster.feed import SharedFeed  # noqa: PLC0415
-    from .cluster.groups import SharedGroup  # noqa: PLC0415
-    from .cluster.node import ClusterPeers  # noqa: PLC0415
-    from .cluster.retained import SharedRetained  # noqa: PLC0415
-
     peers = ClusterPeers(storage.cluster)
     return Parts(peers, SharedFeed, SharedGroup, SharedRetained, peers.start)
 

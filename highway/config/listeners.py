@@ -16,6 +16,7 @@ from highway.config.schema import HttpSection, ListenerSection, TlsSection
 from highway.config.sections import Section
 from highway.config.tls.certificates import check_files
 from highway.config.tls.preshared_keys import KeyFileError, read_key_file
+lazy from highway.config.tls.revocation import revocation_warnings
 
 _BACKEND_LOGIN: KeyPath = ("auth", "backend", "login")
 
@@ -148,8 +149,6 @@ def _check_tls(document: Document, path: KeyPath, tls: TlsSection, *, refuses_ex
     if faults:
         return
     if tls.crlfile is not None and tls.cafile is not None:
-        from highway.config.tls.revocation import revocation_warnings  # noqa: PLC0415  its library uses much memory
-
         for warning in revocation_warnings(tls.crlfile, tls.cafile):
             document.warn((*path, "crlfile"), warning)
     key, file = ("keyfile", tls.keyfile) if tls.keyfile is not None else ("certfile", tls.certfile)

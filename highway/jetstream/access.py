@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+lazy from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
 from highway.errors import CertificateError, StorageError
 from highway.foundations.tls import client_context
 from highway.storage.settings import StorageSettings
@@ -57,8 +59,6 @@ class Access(NamedTuple):
         """
         if self.credentials is None:
             return {}
-        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey  # noqa: PLC0415  slow import
-
         try:
             with Path(self.credentials).open("rb") as file:
                 content = file.read(_MAX_FILE_BYTES)

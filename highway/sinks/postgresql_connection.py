@@ -7,6 +7,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+lazy import asyncpg
+
 from highway.config.forwarders.postgresql_url import failover_dsns, translate_url
 from highway.config.forwarders.sink_urls import MaskedUrl
 from highway.foundations.socket_errors import cause_of
@@ -31,8 +33,6 @@ async def open_connection(url: str, password: str | None, patience: Patience) ->
 
 
 async def _connect(dsn: str, password: str | None, timeout_s: int | None) -> Any:
-    import asyncpg  # noqa: PLC0415  optional
-
     # The cache is off because PgBouncer doesn't support prepared statements.
     return await asyncpg.connect(dsn, password=password, timeout=timeout_s, statement_cache_size=0)
 
@@ -40,8 +40,6 @@ async def _connect(dsn: str, password: str | None, timeout_s: int | None) -> Any
 @contextmanager
 def _explained(url: MaskedUrl) -> Iterator[None]:
     """Raise the errors of a connection attempt as TargetError, without the secrets of the URL."""
-    import asyncpg  # noqa: PLC0415  optional
-
     try:
         yield
     except asyncpg.PostgresError as error:

@@ -11,6 +11,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+lazy import asyncpg
+
 from highway.forwarding.policy import SendFailure
 
 from .sink import RefusedError, TargetError
@@ -59,8 +61,6 @@ _COLUMN = re.compile(r"^COPY [^:\n]*, column ([^:\n]+):", re.MULTILINE)
 @contextmanager
 def translated(*, has_rows: bool = False) -> Iterator[None]:
     """Raise asyncpg's errors as TargetError. If the statement `has_rows` that may be the cause, raise RefusedError."""
-    import asyncpg  # noqa: PLC0415  optional
-
     try:
         yield
     except asyncpg.PostgresError as error:

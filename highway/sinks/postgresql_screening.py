@@ -18,6 +18,8 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
+lazy import asyncpg
+
 from .postgresql_errors import reason_without_value
 from .rows import Row, by_message
 
@@ -103,8 +105,6 @@ class Screening:
 
         The result is empty if the table can't be screened. Call it in a transaction, and roll that back.
         """
-        import asyncpg  # noqa: PLC0415  optional
-
         messages = by_message(rows)
         try:
             # Ask for each batch, because triggers and rules may come and go during a connection.

@@ -9,6 +9,8 @@ from email.utils import mktime_tz, parsedate_tz
 from time import time
 from typing import Any, NamedTuple
 
+lazy import aiohttp
+
 from highway.config.forwarders.sink_urls import MaskedUrl
 from highway.config.forwarders.sinks import PostedSection, SinkSection
 from highway.foundations.redirects import describe_redirect
@@ -65,8 +67,6 @@ class PostingTarget(Target):
 
     async def connect(self) -> None:
         """Read the token and certificates, and create the HTTP session. The server is contacted at the first write."""
-        import aiohttp  # noqa: PLC0415  takes memory that a broker without sinks doesn't need
-
         headers = {"Content-Type": self.content_type}
         if self._server.token is not None:
             token = await asyncio.to_thread(self._server.token.read)
@@ -95,8 +95,6 @@ class PostingTarget(Target):
             raise
 
     async def _request(self, data: bytes, max_answer_bytes: int) -> Answer:
-        import aiohttp  # noqa: PLC0415  see `connect`
-
         pieces, length = self._patience.pieces(data), {"Content-Length": str(len(data))}
         body = bytearray()
         try:
@@ -121,8 +119,6 @@ class PostingTarget(Target):
 
 def _describe(error: Exception) -> str:
     """Describe a failed request without revealing the URL, which aiohttp's own messages may quote."""
-    import aiohttp  # noqa: PLC0415  see `PostingTarget.connect`
-
     # A reset while connecting means that the TLS handshake failed; plain TCP would report a refusal.
     is_connecting = isinstance(error, aiohttp.ClientConnectorError)
     if is_connecting and isinstance(cause := error.__cause__, ssl.SSLError | ConnectionResetError):

@@ -23,6 +23,13 @@ from highway.config.forwarders.bridges import TopicRule
 from highway.foundations import temporary_copies
 from highway.foundations.log_lines import counted
 from highway.storage.checking.directory_view import is_data_directory
+lazy from highway.erasure import directory
+lazy from highway.erasure.cluster import ClusterErasure
+lazy from highway.erasure.work_folder import WorkFolder
+lazy from highway.importing.migration import FORMAT_9
+lazy from highway.jetstream.erasure_lock import LockedError
+lazy from highway.jetstream.errors import RunningNodeError
+lazy from highway.server.engines import jetstream_engine
 
 if TYPE_CHECKING:
     from highway.erasure.directory import Erasure
@@ -80,8 +87,6 @@ def erase(topic_filters: tuple[str, ...], data_dir: Path, work_dir: Path | None,
 
 
 def _erase_directory(path: Path, settings: Settings | None, topic_filters: Sequence[str], *, apply_it: bool) -> Erasure:
-    from highway.erasure import directory  # noqa: PLC0415  slow to import
-
     check_directory(path)
     encoded = [topic_filter.encode() for topic_filter in topic_filters]
     if not apply_it:
@@ -93,14 +98,7 @@ def _erase_directory(path: Path, settings: Settings | None, topic_filters: Seque
 def _erase_cluster(
     cluster: Settings, topic_filters: Sequence[str], work_dir: Path | None, *, apply_it: bool
 ) -> Erasure:
-    from highway.importing.migration import FORMAT_9  # noqa: PLC0415  slow to import
-    from highway.server.engines import jetstream_engine  # noqa: PLC0415
-
     jetstream_engine()  # says how to install nats-py, which the next imports need
-    from highway.erasure.cluster import ClusterErasure  # noqa: PLC0415
-    from highway.jetstream.erasure_lock import LockedError  # noqa: PLC0415
-    from highway.jetstream.errors import RunningNodeError  # noqa: PLC0415
-
     tell = partial(say, err=True)
     tell(f"warning: if the erasure leaves holes in a log, the cluster gets {FORMAT_9}")
     try:
@@ -144,8 +142,6 @@ def _delete_abandoned_copies(folders: Sequence[Path]) -> None:
 
 def _remaining_copies(folders: Sequence[Path]) -> Iterator[str]:
     """Yield the copies of a cluster that are still in `folders`, if there are any."""
-    from highway.erasure.work_folder import WorkFolder  # noqa: PLC0415  slow to import
-
     copies: set[Path] = set()
     for folder in map(Path.resolve, folders):
         copies.update(folder.glob(f"{temporary_copies.PREFIX}*"))

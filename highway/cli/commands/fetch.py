@@ -10,6 +10,7 @@ from highway.cli.console.exits import CommandError, Exit
 from highway.cli.console.output import json_option, wants_json
 from highway.cli.console.terminal import print_data, say
 from highway.cli.installation.config_search import config_option
+lazy from highway.exporting.rows import payload_members
 
 
 @click.command()
@@ -40,8 +41,6 @@ def fetch(connection: ConnectOptions, topic: str, offset: int, timeout: float) -
         raise CommandError(f"no answer within {timeout:g} s", Exit.TIME_OUT)
     payload = bytes(message.payload)
     if wants_json():
-        from highway.exporting.rows import payload_members  # noqa: PLC0415  slow to import
-
         delivery = {"qos": message.qos, "retain": message.retain}
         say(json.dumps({"topic": topic, "offset": offset, **payload_members(payload), **delivery}))
     else:

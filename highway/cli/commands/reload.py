@@ -13,6 +13,7 @@ from highway.cli.console.output import json_option, print_object, remark
 from highway.cli.installation.config_search import broker_options, warn_of_other_file
 from highway.errors import ConfigError
 from highway.foundations.installed import installed_brokers
+lazy from highway.cli.installation.service_files import unreadable_files
 
 
 @click.command()
@@ -67,8 +68,6 @@ def explaining_permissions(data_dir: Path, file: Path | None = None) -> Iterator
         real = os.path.realpath(data_dir)
         broker = next((one for one in installed_brokers() if os.path.realpath(one.data_dir) == real), None)
         if broker is not None and os.geteuid() == 0:
-            from highway.cli.installation.service_files import unreadable_files  # noqa: PLC0415  slow to import
-
             if problems := unreadable_files(broker, file):
                 raise ConfigError(problems) from error
         elif broker is not None and any("can't be read" in problem for problem in error.problems):

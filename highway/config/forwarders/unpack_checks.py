@@ -17,6 +17,7 @@ from highway.config.problems import KeyPath
 from highway.config.schema import ConfigFile, TopicSection
 from highway.foundations.extras import install_command
 from highway.mqtt.topics import intersection, matches
+lazy from highway.config.forwarders.unpack_descriptors import message_class_of
 
 _ANY = "\x01"  # replaces a wildcard in sample topics; no real filter has this level
 _PROTOBUF_KEYS = {
@@ -56,8 +57,6 @@ def _check_message_type(document: Document, path: KeyPath, unpack: UnpackSection
     elif missing := [f"`{key}`, {meaning}" for key, meaning in _PROTOBUF_KEYS.items() if key not in given]:
         document.add((*path, "format"), f"Protobuf needs {', and '.join(missing)}")
     elif not unpack.missing_extra():
-        from highway.config.forwarders.unpack_descriptors import message_class_of  # noqa: PLC0415  needs the extra
-
         try:
             message_class_of(unpack)
         except DescriptorsError as error:

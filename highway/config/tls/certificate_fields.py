@@ -8,6 +8,8 @@ import re
 import warnings
 from typing import NamedTuple
 
+lazy from cryptography import x509
+
 _BLOCK = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----")
 
 
@@ -27,8 +29,6 @@ def read_certificates(pem: bytes) -> tuple[Certificate | None, ...]:
 
 
 def _certificate(block: bytes) -> Certificate | None:
-    from cryptography import x509  # noqa: PLC0415  uses 7 MiB, which a site without certificates shouldn't pay
-
     try:
         parsed = x509.load_pem_x509_certificate(block)
         begin = parsed.not_valid_before_utc.timestamp()

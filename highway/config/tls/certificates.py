@@ -13,6 +13,7 @@ from highway.config.files.text_files import TextFileError, read_bytes
 from highway.config.schema import TlsSection
 from highway.errors import CertificateError
 from highway.foundations.tls import probing_context, server_context
+lazy from highway.config.tls.revocation import read_lists
 
 _CERTIFICATE = b"-----BEGIN CERTIFICATE-----"
 _KEY = b"PRIVATE KEY-----"
@@ -169,8 +170,6 @@ def _trust(context: ssl.SSLContext, key: str, path: str) -> None:
 
 def _load_revocations(context: ssl.SSLContext, crlfile: str) -> None:
     """Make `context` refuse the client certificates that `crlfile` revokes."""
-    from highway.config.tls.revocation import read_lists  # noqa: PLC0415  its library uses much memory
-
     read_lists(crlfile)  # raises clearer errors for a bad file than OpenSSL does
     try:
         context.load_verify_locations(crlfile)

@@ -14,6 +14,7 @@ from highway.server.consent.stored_messages import lost_messages
 from highway.server.consent.unnamed_logs import last_limits
 from highway.server.engines import MIGRATION, location_of
 from highway.storage import Engine
+lazy from highway.jetstream.names import is_too_long
 
 from .engines import open_to_read
 from .state import state_of
@@ -65,8 +66,6 @@ async def check_limits(old: Engine, source: Settings, target: Settings) -> None:
 
 def check_topic_logs(old: Engine) -> None:
     """Check that a cluster can take the logs that `per_topic` has created."""
-    from highway.jetstream.names import is_too_long  # noqa: PLC0415  its package needs the optional nats-py
-
     names = [name for name in old.logs if "/" in name]
     if len(names) > MAX_TOPIC_LOGS:
         why = f"`per_topic` has created {len(names):,} logs, and a cluster can take {MAX_TOPIC_LOGS}"

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 from highway.config.files.file_states import state_of
 from highway.config.schema import TlsSection
 from highway.config.tls.certificates import make_context
+lazy from highway.config.tls.revocation import list_dates
 
 from .certificate_chains import chain_fault
 from .preshared_keys import PresharedKeys, used_key
@@ -47,8 +48,6 @@ def load_trust(tls: TlsSection) -> Trust:
     digests = tuple(state_of(Path(file)).digest for file in (tls.cafile, tls.crlfile) if file is not None)
     context, dates = make_context(tls), []
     if tls.crlfile is not None:
-        from highway.config.tls.revocation import list_dates  # noqa: PLC0415  its library takes several megabytes
-
         dates = list_dates(tls.crlfile)
     return Trust(context, digests, dates, loaded_at)
 

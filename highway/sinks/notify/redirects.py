@@ -16,6 +16,8 @@ from http import HTTPStatus
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
+lazy import requests
+
 from highway.foundations.redirects import describe_redirect
 
 _refused: ContextVar[list[str]] = ContextVar("refused_redirects")
@@ -39,8 +41,6 @@ def refused_redirects() -> Iterator[list[str]]:
 
 
 def _wrap_requests() -> None:
-    import requests  # noqa: PLC0415  comes with Apprise
-
     session_class: Any = requests.Session
     original = session_class.rebuild_method
 

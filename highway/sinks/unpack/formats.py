@@ -8,6 +8,10 @@ from highway.sinks.sink import TargetError
 from .json_format import JsonFormat
 from .line_protocol import InfluxFormat
 from .readings import Format
+lazy from .cbor_format import CborFormat
+lazy from .msgpack_format import MsgpackFormat
+lazy from .protobuf_format import ProtobufFormat
+lazy from .sparkplug import SparkplugFormat
 
 
 def format_of(core: Core, sink_name: str, section: SinkSection) -> Format:
@@ -25,18 +29,10 @@ def format_of(core: Core, sink_name: str, section: SinkSection) -> Format:
         case "influx":
             return InfluxFormat(unpack)
         case "sparkplug":
-            from .sparkplug import SparkplugFormat  # noqa: PLC0415  needs the extra
-
             return SparkplugFormat(unpack, core, sink_name, section.topics)
         case "cbor":
-            from .cbor_format import CborFormat  # noqa: PLC0415  needs the extra
-
             return CborFormat(unpack)
         case "msgpack":
-            from .msgpack_format import MsgpackFormat  # noqa: PLC0415  needs the extra
-
             return MsgpackFormat(unpack)
         case "protobuf":
-            from .protobuf_format import ProtobufFormat  # noqa: PLC0415  needs the extra
-
             return ProtobufFormat(unpack)

@@ -30,6 +30,7 @@ from highway.readings.rare_fields import with_rare_fields
 from highway.readings.runs import BlockPart, Run
 from highway.readings.selection import Part, Period, Selection, may_use_history, searched
 from highway.storage.gaps import join_ranges
+lazy from highway.cli.commands.query.cluster import cluster_logs
 
 type Sample = Iterator[tuple[Description, Any]]  # parsed payloads, each with the payload description of its log
 
@@ -417,8 +418,6 @@ def _open_logs(data_dir: Path, names: tuple[str, ...]) -> QueriedLogs:
         view = view_of(data_dir, names)
         logs = {name: DirectoryLog(log) for name, log in view.logs.items()}
         return QueriedLogs(logs, descriptions_of(data_dir, view.recovered.meta))
-    from highway.cli.commands.query.cluster import cluster_logs  # noqa: PLC0415  slow to import
-
     found = click.get_current_context().with_resource(cluster_logs(settings, data_dir))
     check_logs("the cluster", found.logs, names)
     return found
