@@ -58,7 +58,7 @@ def passwords(folder: Path, count: int = 20) -> dict[str, float]:
     users = [f"user{number}" for number in range(count)]
     change_users(folder / "passwd", {user: hash_password(user.encode()) for user in users})
     broker = BrokerProcess(folder, auth={"password_file": str(folder / "passwd")})
-    broker.program = (sys.executable, "-c", f"import os; os.cpu_count = lambda: 4; {_MAIN}")
+    broker.program = (sys.executable, "-c", f"import os; os.process_cpu_count = lambda: 4; {_MAIN}")
     with broker, ExitStack() as stack:
         empty = broker.rss_bytes() / 2**20
         clients = [stack.enter_context(broker.connect()) for _ in users]

@@ -106,7 +106,7 @@ class PasswordChecker:
         files = [file for file in (passwords, *self._of_listeners.values()) if file is not None]
         self._decoys = {file.path: file.decoy() for file in files}
         self._loop = loop
-        threads = min(MAX_THREADS, max(1, (os.cpu_count() or 1) // 2))
+        threads = min(MAX_THREADS, max(1, (os.process_cpu_count() or 1) // 2))
         self._pool = ThreadPoolExecutor(threads, "passwords", initializer=lower_thread_priority)
         self._idle = threads
         self.is_closed = False
