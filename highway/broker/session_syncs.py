@@ -11,7 +11,7 @@ from .turns import Scheduler
 
 STORE_RETRY_S = 1.0
 
-type Puts = "list[tuple[bytes, bytes | None]]"
+type Puts = list[tuple[bytes, bytes | None]]
 """Changes of the stored state: keys with their new values, or None to delete a key."""
 
 

@@ -138,7 +138,7 @@ class Deliveries:
 # The number of read slots: four per storage thread. One batch is being read, one is queued, and two are being sent.
 MAX_READS = 8
 
-type Done = "Callable[[RecordBatch | StorageError], None]"
+type Done = Callable[[RecordBatch | StorageError], None]
 
 
 @dataclass(slots=True, eq=False)

@@ -14,7 +14,7 @@ from .format import Put
 # Decides which change to a key is newer: (append number, node id). The node id breaks ties.
 type Rank = tuple[int, int]
 # (rank, value) of a key's latest change. The value is None if the key is deleted.
-type Value = "tuple[Rank, bytes | None]"
+type Value = tuple[Rank, bytes | None]
 
 _NO_VALUE: Value = ((0, 0), None)
 _HEAD_BYTES = 24  # the encoding overhead of each key in a checkpoint

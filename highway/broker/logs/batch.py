@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 # A message in a backlog: (offset, order of arrival, the record or None). A plain tuple, because a NamedTuple takes twice
 # the time.
-type BacklogEntry = "tuple[int, int, Record | None]"
+type BacklogEntry = tuple[int, int, Record | None]
 
 
 class Batch(PublishColumns):

@@ -15,7 +15,7 @@ from highway.foundations.coroutines import answer_to, wait_for
 from highway.mqtt.topics import matches
 from highway.storage import Log, RecordBatch
 
-type Starts = "dict[Feed, int]"
+type Starts = dict[Feed, int]
 type Match = tuple[int, int]  # commit time and offset of a message
 
 # How many matches (120 bytes each) a search for the last n messages buffers in all logs together, and the minimum

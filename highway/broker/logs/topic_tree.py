@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 # A node maps the hash of the next level to a child; the key None is for names that end here. A child is either another
 # node, or a tuple of all routes in that subtree.
-type _Node = "dict[int | None, _Node | tuple[Route, ...]]"
+type _Node = dict[int | None, _Node | tuple[Route, ...]]
 
 MAX_TUPLE = 24
 MAX_CHILDREN = 16_384  # level hashes are taken modulo this number, which bounds the children of a node

@@ -7,7 +7,7 @@ from typing import Any
 from highway.storage import Gap
 
 # Maps the text of each event to (commit time of its last occurrence, count), oldest event first.
-type Events = "dict[str, tuple[int, int]]"
+type Events = dict[str, tuple[int, int]]
 
 # Maximum number of recent gaps and of distinct events that a session's history keeps for operators.
 MAX_MISSED = 20
