@@ -126,7 +126,7 @@ class Description(NamedTuple):
     def as_json(self) -> dict[str, Any]:
         """Return the description as a JSON-serialisable dict.
 
-        Keys added after release 0.4.0 are omitted unless they are set. Exports and alarms compare the result with a
+        Keys that data format 4 lacks are omitted unless they are set. Exports and alarms compare the result with a
         stored copy, and must not mistake an upgrade for a configuration change.
         """
         members = self._asdict() | {"fields": [field.as_json() for field in self.fields]}

@@ -123,7 +123,7 @@ class Hops:
     def _fetched_by(self, rule: TopicRule, peer: str, stored: Link | None) -> Selection | None:
         """Return what a granted filter fetches from a broker, and since when; None if it isn't subscribed there yet."""
         selection = _selection(0, peer, rule.topic_filter, rule.exclude)
-        if stored is None:  # release 0.17.0 has subscribed
+        if stored is None:  # the filter was subscribed without a record of the link
             return selection
         times_ms = [one.since_ms for one in stored.fetches if one._replace(since_ms=0) == selection]
         if not times_ms and peer != self._peer_tag:

@@ -30,7 +30,7 @@ def decode_queued(value: bytes) -> tuple[int, int, bytes, bytes, bytes]:
 
 
 class LeftOver:
-    """The messages on `$` topics that release 0.2.0 has stored for one bridge. They are sent before those of the logs.
+    """The messages on `$` topics that data format 2 has for one bridge. They are sent before those of the logs.
 
     They can't be moved to a log, because subscribers and other bridges would then receive them a second time.
 

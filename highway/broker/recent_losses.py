@@ -25,7 +25,7 @@ _PREFIX = RECENT_LOSS + b"\0"
 class Part(StrEnum):
     """The component that has lost data. The values appear in storage keys, so they must not change."""
 
-    # A bridge, a sink or a named group. Groups have no part of their own, because 0.10.0 fails at an unknown one.
+    # A bridge, a sink or a named group.
     FORWARDER = "forwarder"
     ALARM_CHECK = "alarm check"
     HISTORY = "history"

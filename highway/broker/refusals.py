@@ -18,7 +18,8 @@ class RefusalKind(enum.StrEnum):
 class Refusal(NamedTuple):
     """The most recent refusal of a client's request. The client id may be unauthenticated.
 
-    The fields are sent to other nodes in this order, and 0.17.0 knows only the first four: see `upgrades.refusal_of`.
+    The fields are sent to other nodes in this order. A stored refusal may have only the first four: see
+    `upgrades.refusal_of`.
     """
 
     when_ms: int

@@ -148,7 +148,6 @@ class ClusterErasure:
         if damaged:
             first = damaged[0]
             raise CorruptionError(str(first.path), first.position, first.reason, "see docs/erasure.md")
-        self._ask(replacement.check_stopped)  # a node of 0.12.0 ignores the lock
 
     def _replace_streams(self, folder: WorkFolder, notes: Notes) -> None:
         """Run the phase REPLACING."""

@@ -56,9 +56,7 @@ class Calls:
         if message.data.startswith(_PART):
             answer = self._parts.pop(message.data.removeprefix(_PART), b"")
         else:
-            # A node of release 0.2.0 pings with an empty request. Send an empty reply, which stops that node from
-            # joining the cluster.
-            answer = self._encode(await self._handle(message.data)) if message.data else b""
+            answer = self._encode(await self._handle(message.data))
         if len(answer) > self._link.max_message_bytes:
             answer = self._encode({"parts": self._keep_in_parts(answer)})
         with suppress(StorageError):  # the caller will time out
@@ -113,6 +111,6 @@ class Calls:
             return False
         except UnavailableError:
             return True
-        if not answer or self._decode(answer).get("result") != FORMAT:
+        if self._decode(answer).get("result") != FORMAT:
             raise other_version(node)
         return True

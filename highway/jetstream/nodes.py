@@ -22,7 +22,6 @@ from .calls import Calls
 from .errors import MissingStreamError, RefusedError
 from .node import Node
 from .owners import Owners
-from .upgrades import earlier_nodes
 
 LEASES = "HW_leases"
 LEASE_S = 15.0  # a lease must outlast the election of a new NATS leader, which takes up to 9 s
@@ -167,7 +166,7 @@ class Nodes:
 
     async def online(self) -> list[str]:
         """Return the other nodes that may be connected to NATS. This works even before the state is loaded."""
-        nodes = earlier_nodes(self._node.meta).union(self.others())
+        nodes = set(self.others())
         with suppress(MissingStreamError):
             nodes |= await self._leases.keys() - {self._own}
         answers = await asyncio.gather(*map(self._calls.may_be_online, nodes))

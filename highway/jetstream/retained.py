@@ -79,7 +79,7 @@ class RetainedChanges:
         link, start = self._node.link, 1
         try:
             await link.describe(_STREAM)
-        except MissingStreamError:  # release 0.1.0 didn't have this stream
+        except MissingStreamError:  # streams without a format number may lack this one
             return
         while messages := await link.read(_STREAM, seq=start, next_by_subj=self._subject):
             start = messages[-1].sequence + 1

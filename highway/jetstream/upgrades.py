@@ -1,10 +1,10 @@
-"""Migrate the data that clusters of earlier releases have stored.
+"""Migrate the streams from before cluster format 3, which have no format number.
 
-Up to release 0.2.0, client keys were part of the shared state. The oldest node takes over those clients in the same way
-as the clients of a dead node. The bucket `HW_clients`, which mapped clients to nodes, is deleted.
+Their client keys are part of the shared state. The oldest node takes over those clients in the same way as the clients of
+a dead node. The bucket `HW_clients`, which mapped clients to nodes, is deleted.
 
-Release 0.1.0 kept membership and group acquisitions in the state, under the prefix `c/`. They are now in the bucket
-`HW_owners`. That release also left failed compare-and-set updates in the stream, which must be skipped during replay.
+The oldest streams have membership and group acquisitions in the state, under the prefix `c/`. They move to the bucket
+`HW_owners`. Such a state also has failed compare-and-set updates, which must be skipped during replay.
 """
 
 from contextlib import suppress
@@ -24,18 +24,12 @@ _GROUPS = COMPARED + b"group\0"
 
 
 def is_failed_update(state: State, key: bytes, value: bytes | None) -> bool:
-    """Return whether a state change is a failed compare-and-set update of release 0.1.0."""
+    """Return whether a state change is a failed compare-and-set update."""
     return key.startswith(COMPARED) and value is not None and version_of(value) != version_of(state.get(key)) + 1
 
 
-def earlier_nodes(state: State) -> set[str]:
-    """Return the nodes of release 0.1.0 that may still be running."""
-    keepers = {key.removeprefix(_NODES): content_of(value) for key, value in state.items(_NODES)}
-    return {node.decode() for node, keeper in keepers.items() if node == keeper}
-
-
 def read_groups(state: State, owners: Owners) -> None:
-    """Make the group acquisitions of release 0.1.0 readable through `owners`, without writing to the bucket."""
+    """Make the group acquisitions in the state readable through `owners`, without writing to the bucket."""
     for key, value in state.items(_GROUPS):
         owners.assume(key, content_of(value))
 
@@ -48,13 +42,13 @@ async def move_groups(state: State, owners: Owners) -> list[Put]:
 
 
 def earlier_clients(state: State) -> dict[bytes, dict[bytes, bytes]]:
-    """Return the client keys that releases up to 0.2.0 left in the shared state, by client id."""
+    """Return the client keys that are still in the shared state, by client id."""
     clients = ClientKeys()
     clients.put((key, value) for key, (_, value) in state.values() if is_client_key(key))
     return clients
 
 
 async def delete_client_bucket(link: Link) -> None:
-    """Delete the bucket `HW_clients`, which only release 0.2.0 used."""
+    """Delete the bucket `HW_clients`, if it exists."""
     with suppress(MissingStreamError):
         await link.request("STREAM.DELETE.KV_HW_clients")

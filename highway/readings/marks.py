@@ -56,7 +56,7 @@ class Mark(NamedTuple):
     lost: int = 0  # the number of messages that were lost before their readings were written
     lost_ms: int = 0  # the commit time at which `lost` last grew
     offset: int = 0  # the mark's own offset in the history log; not part of its payload
-    summary: Summary | None = None  # None if the span has no blocks, or if release 0.5.0 wrote the mark
+    summary: Summary | None = None  # None if the span has no blocks, and in marks of data format 5
 
     def encode(self) -> bytes:
         cancelled = [(blocks.start, blocks.stop) for blocks in self.cancelled]

@@ -55,7 +55,7 @@ class Rejections(NamedTuple):
     messages: int = 0
     first_ms: int = 0
     last_ms: int = 0
-    has_written: bool = False  # whether the sink has ever written a message; releases up to 0.5.0 did not store this
+    has_written: bool = False  # whether the sink has ever written a message; data formats up to 5 lack this
 
     def plus(self, count: int, now_ms: int) -> Rejections:
         return self._replace(messages=self.messages + count, first_ms=self.first_ms or now_ms, last_ms=now_ms)

@@ -153,7 +153,7 @@ def add_gap(gaps: Sequence[Gap], new: Gap) -> list[Gap]:
     Adjacent gaps of the same kind are merged, so that their number stays small.
     """
     if gaps and gaps[-1].to_offset < new.from_offset < new.to_offset:
-        return [*gaps, new]  # fast path: a log that 0.12.0 migrated has a gap for each run of erased messages
+        return [*gaps, new]  # fast path: a migrated log may have a gap for each run of erased messages
     new_ranges = subtract([(new.from_offset, new.to_offset)], gaps)
     pieces = [new._replace(from_offset=start, to_offset=end) for start, end in new_ranges]
     merged: list[Gap] = []

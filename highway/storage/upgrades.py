@@ -1,4 +1,4 @@
-"""Compatibility with 0.1.0, whose clusters stored some values with a version number in front.
+"""Read the values of the oldest clusters that have a version number in front.
 
 Their keys begin with `COMPARED`. `highway.jetstream.upgrades` reads them.
 """

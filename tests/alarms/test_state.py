@@ -227,7 +227,7 @@ def test_a_stored_sensor_goes_on_like_one_in_memory(only_changes):
         assert decode_sensor(compress_sensor(stored)) == stored
         _, rows, _, _, newest = json.loads(encode_sensor(stored).partition(b"\n")[0])
         samples = filter(None, [newest, *(row[0] for row in rows.values())])
-        assert all(len(sample) == 8 for sample in samples), "release 0.17.0 refuses a longer sample"
+        assert all(len(sample) == 8 for sample in samples), "a longer sample is a new format"
         changes += (made := kept.add(stamp, values, entry, lambda _: 0))
         assert (stored.add(stamp, values, entry, lambda _: 0), stored) == (made, kept)
     assert {change.fires for change in changes} == {"above", "missing", None}

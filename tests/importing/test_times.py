@@ -48,7 +48,7 @@ def state_at(ms):
         b"O/+\0DISK\0": [ms, {"mail": ms}],
         b"O/pending": {"0": [7, 7]},
         b"O/alerted": [["all-clear", "mail", False]],
-        b"X/a": Decision(limits, Hold(limits, 7, ms)),
+        b"X/a": Decision(limits, Hold(limits, 7)),
         b"X/b": Decision(limits, None),
         b"b/up": asdict(memory),
         b"b/up\0a\0" + bytes(8): (7).to_bytes(8),

@@ -7,13 +7,12 @@ from zstandard import compress
 
 from highway.errors import NodeExpelledError, StorageError
 from highway.jetstream import calls
-from highway.jetstream.errors import RefusedError
 from highway.jetstream.versions import FORMAT, SPARSE_FORMAT, format_of
 from highway.storage import LogSettings
 from tests.harness.timing import PATIENCE_S
 from tests.jetstream.harness import JetStreamHarness
 
-# What the releases up to 0.2.0 ask for before they change anything else.
+# The settings of this stream before format 3.
 EARLIER_KEYS = {"name": "HW_keys", "subjects": ["hw.keys"], "storage": "file", "num_replicas": 1, "allow_direct": True}
 LATER = ["hw.keys", f"hw.format.{SPARSE_FORMAT + 1}"]
 
@@ -42,17 +41,7 @@ def look_and_restore(node, stream):
     node.complete(node.storage._restore_streams())
 
 
-def test_the_servers_refuse_the_first_step_of_an_earlier_release(node):
-    assert config_of(node, "HW_keys")["subjects"] != EARLIER_KEYS["subjects"], "0.2.0 would skip the update"
-    with pytest.raises(RefusedError, match="can not cancel deny message deletes"):
-        request(node, "STREAM.UPDATE.HW_keys", EARLIER_KEYS)
-
-
-def test_the_ping_of_an_earlier_release_gets_the_answer_that_ends_its_start(node):
-    assert node.complete(node.storage.link.ask(f"hw.node.{node.storage.node}", b"", 15)) == b""
-
-
-@pytest.mark.parametrize("answer", [b"", compress(b'{"error": "unknown"}'), compress(b'{"result": %d}' % (FORMAT + 1))])
+@pytest.mark.parametrize("answer", [compress(b'{"error": "unknown"}'), compress(b'{"result": %d}' % (FORMAT + 1))])
 def test_a_node_that_answers_with_another_format_is_an_error(node, answer, monkeypatch):
     monkeypatch.setattr(calls, "PING_S", 15)
 

@@ -74,11 +74,11 @@ def test_deleting_the_lock_file_admits_no_second_writer(tmp_path: Path) -> None:
     on_disk(tmp_path).close()
 
 
-def test_releases_that_lock_only_the_file_and_this_one_exclude_each_other(tmp_path: Path) -> None:
-    earlier = FileSystem().lock(tmp_path / "LOCK")
+def test_the_lock_of_the_file_alone_excludes_a_second_writer(tmp_path: Path) -> None:
+    other_machine = FileSystem().lock(tmp_path / "LOCK")
     with pytest.raises(DirectoryInUseError):
         on_disk(tmp_path)
-    os.close(earlier)
+    os.close(other_machine)
     harness = on_disk(tmp_path)
     with pytest.raises(BlockingIOError):
         FileSystem().lock(tmp_path / "LOCK")

@@ -69,7 +69,7 @@ def _parts_of(stored: StoredDevices, name: str) -> dict[bytes, bytes]:
 def _has_own_list(data_dir: Path, storage: Engine) -> bool:
     """Return whether the DEVICES file exists and is not superseded by the cluster's shared state.
 
-    A cluster node imports the file once. Only releases up to 0.5.0 wrote it in a cluster.
+    A cluster node imports the file once. Only clusters up to format 5 have such a file.
     """
     devices, refusals = data_dir / DEVICES, data_dir / REFUSALS
     if not devices.exists():

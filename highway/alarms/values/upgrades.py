@@ -1,4 +1,4 @@
-"""Convert the sensors that earlier releases have stored. Their alarms and timers go on, and nothing is sent again."""
+"""Convert the stored sensors of data formats 4 and 5. Their alarms and timers go on, and nothing is sent again."""
 
 from typing import Any, NamedTuple
 
@@ -10,11 +10,11 @@ from .threshold import ThresholdAlarm
 from .timeline import Timeline, Timer
 from .tracks import Track
 
-_TRACK_MEMBERS_OF_0_4 = 6  # 0.4.0 stored a seventh member, which is no longer needed
+_TRACK_MEMBERS_OF_FORMAT_4 = 6  # the format has a seventh member, which is no longer needed
 
 
 class _OldTrack(NamedTuple):
-    """A field in 0.5.0. In 0.4.0 it has only the members without a default."""
+    """A field in data format 5. In format 4 it has only the members without a default."""
 
     state: str
     rule_id: int
@@ -31,7 +31,7 @@ class _OldTrack(NamedTuple):
 
 
 class _OldClock(NamedTuple):
-    """The leading members of a topic's clock, as 0.5.0 stored it. The first five describe the newest reading."""
+    """The leading members of a topic's clock in data format 5. The first five describe the newest reading."""
 
     moment_ms: int
     time_ms: int
@@ -42,16 +42,16 @@ class _OldClock(NamedTuple):
     skew_ms: int  # a timestamp plus this is a moment
 
 
-def sensor_of_0_4(mark: int, rows: dict[str, list[Any]]) -> Sensor:
-    """Convert a sensor that 0.4.0 stored. That release measured timers directly in reading timestamps."""
-    tracks = {name: _OldTrack(*row[:_TRACK_MEMBERS_OF_0_4]) for name, row in rows.items()}
+def sensor_of_format_4(mark: int, rows: dict[str, list[Any]]) -> Sensor:
+    """Convert a sensor of data format 4, whose timers are measured directly in reading timestamps."""
+    tracks = {name: _OldTrack(*row[:_TRACK_MEMBERS_OF_FORMAT_4]) for name, row in rows.items()}
     last_ms = max((track.timestamp_ms for track in tracks.values()), default=0)
     clock = _OldClock(last_ms, last_ms, last_ms, origin=0, is_at_arrival=False, timestamp_ms=last_ms, skew_ms=0)
     return _sensor(mark, tracks, clock)
 
 
-def sensor_of_0_5(mark: int, rows: dict[str, list[Any]], clock: list[Any]) -> Sensor:
-    """Return a sensor of 0.5.0, which had one clock for all its fields."""
+def sensor_of_format_5(mark: int, rows: dict[str, list[Any]], clock: list[Any]) -> Sensor:
+    """Convert a sensor of data format 5, which has one clock for all its fields."""
     tracks = {name: _OldTrack(*row) for name, row in rows.items()}
     return _sensor(mark, tracks, _OldClock(*clock[: len(_OldClock._fields)]))
 
@@ -85,7 +85,7 @@ def _track(old: _OldTrack, clock: _OldClock) -> Track:
 
     sample = None
     if old.rule_id:  # the field has had a value
-        # 0.4.0 didn't store the value. If a rule later needs it, the unset `good_ms` triggers a search of the log.
+        # Format 4 lacks the value. If a rule later needs it, the unset `good_ms` triggers a search of the log.
         missing.good_ms = None if old.value is None else good_ms
         arrival_ms = clock.arrival_ms if old.is_will else min(old.timestamp_ms, clock.arrival_ms)
         time_ms = arrival_ms if old.is_will else old.timestamp_ms

@@ -175,8 +175,8 @@ class Links:
     def added_when_fetched(self, topic_name: bytes, commit_ms: int, properties: bytes, *, is_copy: bool) -> bytes:
         """Return the `highway-via` that this broker adds to a stored message for another Highway's bridge, or b"".
 
-        That bridge needs only the promises. But one of release 0.17.0 stores the property as the start of its trail, so a
-        message that has crossed no bridge also says where it comes from, if it could return.
+        That bridge needs only the promises. But one of an earlier release stores the property as the start of its trail,
+        so a message that has crossed no bridge also says where it comes from, if it could return.
         """
         senders = self.senders[topic_name]
         if not (senders or is_copy or self._is_brought[topic_name]):

@@ -2,8 +2,8 @@
 
     e/delays    JSON: [{entry's log: delay of new messages}, {log: spans that were stored with another delay}]
 
-The delay of an existing log changes only at startup. A log whose entry was removed keeps its last delay. Releases up to
-0.2.0 didn't record delays, so the messages that they stored get their log's current delay.
+The delay of an existing log changes only at startup. A log whose entry was removed keeps its last delay. Data formats 1
+and 2 have no delays, so their messages get their log's current delay.
 """
 
 import json

@@ -118,15 +118,11 @@ def _one_at_a_time(data_dir: Path) -> Iterator[Callable[[], bool]]:
         try:
             has_lock = lock.enter_context(holding(data_dir, "imports/lock", waits=False))
         except CommandError as error:
-            if error.exit_code == Exit.REFUSED:
-                remark("waiting for another import to end")
-                has_lock = lock.enter_context(holding(data_dir, "imports/lock", waits=True))
-            elif error.exit_code == Exit.NOT_FOUND:
-                remark("the broker runs an earlier release, so run only one import at a time")
-                has_lock = None
-            else:
+            if error.exit_code != Exit.REFUSED:
                 raise
-        yield has_lock or (lambda: True)
+            remark("waiting for another import to end")
+            has_lock = lock.enter_context(holding(data_dir, "imports/lock", waits=True))
+        yield has_lock
 
 
 def _file_id(path: Path, options: Options) -> bytes:

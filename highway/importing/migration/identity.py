@@ -31,7 +31,7 @@ def with_identity(state: Mapping[bytes, bytes], source: Settings, old: Engine, t
 
 
 def _movable_generations(source: Settings, old: Engine) -> list[tuple[int, str]]:
-    # A cluster's backup by 0.12.0 may have a list from before the move to that cluster, which never used the list.
+    # Without `Inherited`, a cluster's backup may have a list from before the move to that cluster, which never used it.
     is_outdated = has_parts(old.meta) and read_inherited(old, name_of(source, old)) is None
     return [] if is_outdated or was_clock_set(old) else stored_generations(old)
 

@@ -128,7 +128,6 @@ COMMIT_TIMES: Mapping[bytes, Mapping[bytes, Converter]] = {
     keys.RECENT_LOSS: {rb"[fs]?\0.*": _json_at("1"), rb"c\0.*": _json_number},
     keys.HEALTH_RECEIPT: {rb"[^\0]*\0.*": _json_at("0", "1.*")},
     keys.UNNAMED_LOG: {_ALL: _json_at("4")},
-    keys.HISTORY_LIMITS: {_ALL: _json_at("1.2")},
     keys.FORWARDING_POSITION: {rb"[^\0]*": _forwarder},
     keys.NOTIFICATIONS: {rb"[^\0]*\0[^\0]*\0": _json_at("0")},
     keys.SPARKPLUG_BIRTHS: {rb"[^\0]*\0b.*": _json_at("4.0"), rb"[^\0]*\0t.*": _json_at("2")},
@@ -150,6 +149,7 @@ COMMIT_TIMES: Mapping[bytes, Mapping[bytes, Converter]] = {
     keys.ACKNOWLEDGEMENT: _NONE,
     keys.MUTE: _NONE,
     # These have no times.
+    keys.HISTORY_LIMITS: _NONE,
     keys.POSITION: _NONE,
     keys.UNRELEASED: _NONE,
     keys.GROUP_POSITION: _NONE,

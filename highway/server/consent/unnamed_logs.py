@@ -3,7 +3,7 @@
     7/<log>    JSON: the members of `Kept`, and the commit time of the removal
 
 Histories and built-in logs have no such key. A log without a key keeps all its messages. So does one with later messages
-than its key: 0.17.0 has had an entry for it since, whose limits are unknown.
+than its key: it has had an entry since, in a run that didn't maintain the key, so its limits are unknown.
 """
 
 import json

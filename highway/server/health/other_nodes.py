@@ -51,7 +51,7 @@ class ProblemsAtNodes:
         nodes = set(self._cluster.others())
         if nodes != self._nodes:  # a sink may have moved, and its failure takes time to show
             self._nodes, self._absent_since = nodes, {}
-        if answers is None or None in answers:  # a node is silent, can't check, or has 0.17.0
+        if answers is None or None in answers:  # a node is silent, or can't check
             self._absent_since = {}
             return
         absent = asked.difference(*filter(None, answers))

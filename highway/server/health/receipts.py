@@ -17,7 +17,7 @@ from .kinds import ProblemKind
 from .problems import HealthProblem
 
 _PREFIX = HEALTH_RECEIPT + b"\0"  # with the NUL, a cluster lists the keys without a scan
-# 0.11.0 fails at a kind that it doesn't know, so these kinds have a prefix that it doesn't read.
+# In data format 8, these kinds are stored under a prefix of their own.
 _NEWER_KINDS = {ProblemKind.FULL_STORE, ProblemKind.UNREADABLE_MESSAGE}
 _NEWER_PREFIX = HEALTH_RECEIPT + b"+\0"
 

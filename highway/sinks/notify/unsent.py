@@ -123,7 +123,7 @@ class Reminded(NamedTuple):
     """The reminder state of one URL."""
 
     # The commit time from which the next reminder counts. Unlike the wall clock, it advances even if each boot has the
-    # same date. Releases up to 0.8.0 stored a Unix time, which is the same unless the clock was wrong.
+    # same date. An older record may have a Unix time, which is the same unless the clock was wrong.
     time_ms: int
     mutes_until_ms: list[int]  # the Unix end times of the expired mutes whose open alarms were already sent
 

@@ -7,7 +7,7 @@ have included a birth. So births from before such a gap aren't used to decode th
 
 Keys in the broker's key-value store:
 
-    S/<sink> NUL b<node> NUL <device> NUL <offset>   JSON: the other fields of `Birth`; 0.5.0 stored the first three
+    S/<sink> NUL b<node> NUL <device> NUL <offset>   JSON: the other fields of `Birth`; format 5 has the first three
     S/<sink> NUL m<digest>                           JSON: the name, alias and type of each metric. Births share it
     S/<sink> NUL l<log>                              JSON: `BirthProgress`
     S/<sink> NUL r                                   JSON: the nodes from which the sink needs a rebirth
@@ -76,7 +76,7 @@ class BirthProgress:
     topic_filters: list[str]
     end: int = 0
     holes: list[int] = field(default_factory=list)  # end offsets of ranges lost before they were searched
-    has_deaths: bool = False  # 0.5.0 searched only for births
+    has_deaths: bool = False  # in data format 5, the search covered only births
 
 
 def key_prefix(sink_name: str) -> bytes:

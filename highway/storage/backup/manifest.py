@@ -5,7 +5,9 @@
     {"format": 1, "created_ms": ..., "source": "...", "checkpoint": 17,
      "logs": [{"name": "telemetry", "log_start_offset": 0, "log_end_offset": 4711}, ...],
      "files": [{"path": "logs/telemetry-00000001/00000000000000000000.log", "bytes": 1234, "crc32c": "..."}, ...],
-     "skip_offsets": true, "crc32c": "..."}
+     "crc32c": "..."}
+
+A reader ignores other keys, such as `skip_offsets`.
 """
 
 import json
@@ -63,8 +65,7 @@ class Manifest:
 
 def write_manifest(filesystem: FileSystem, backup: Path, manifest: Manifest) -> None:
     """Write the manifest durably, which completes the backup."""
-    # Without `skip_offsets`, 0.17.0 would restore the backup with offsets that readers have already seen.
-    head = json.dumps({"format": _FORMAT, **asdict(manifest), "skip_offsets": True}).encode()[:-1]
+    head = json.dumps({"format": _FORMAT, **asdict(manifest)}).encode()[:-1]
     replace_file(filesystem, backup / MANIFEST, head + _CRC + b'%08x"}\n' % crc32c(head))
 
 

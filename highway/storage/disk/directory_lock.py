@@ -1,8 +1,8 @@
 """The lock that admits one writer to a data directory.
 
 The directory itself is locked, because operators delete lock files that look stale. The file LOCK names the holder, and
-is locked too, because releases up to 0.2.0 check only that file. The kernel releases both locks when the process ends,
-so a killed broker leaves nothing to clean up.
+is locked too, because on NFS, other machines don't see the lock of a directory. The kernel releases both locks when the
+process ends, so a killed broker leaves nothing to clean up.
 """
 
 import contextlib

@@ -8,7 +8,7 @@ burst that sealed a segment at every small step would outrun a memory card. A se
     a step and 4 MiB    sealed by the next write, as at `segment_bytes` or an eighth of `max_bytes`
     1.5 steps           oversized: retention deletes it in parts, and maintenance doesn't merge its frames
 
-Up to 0.11.0, the newest segment could hold many times the limit, and an upgrade must not delete its messages. A newest
+In older data, the newest segment can hold many times the limit, and an upgrade must not delete its messages. A newest
 segment that is above the step when the log is opened is therefore *spared*: it has no step until another segment
 follows it, or the limit is lowered. Only its size identifies such a segment. That is why a checkpoint seals, and not a
 timer: if a checkpoint recorded an active segment above the step, a crash would suspend the limit.

@@ -83,7 +83,7 @@ def test_a_sink_that_fails_at_another_node_gets_the_all_clear_only_once_it_works
 
 def test_no_all_clear_is_sent_while_a_node_does_not_say_what_it_finds(alerted):
     handlers = start_second(alerted)._core.storage.cluster.handlers
-    handler = handlers.pop("health problems")  # as in 0.17.0
+    handler = handlers.pop("health problems")  # as while it starts
     alerted.stop()
     alerted.answer()
     alerted.restart()

@@ -192,11 +192,10 @@ def test_a_refused_login_without_a_client_id_outlasts_the_logins_of_others_at_it
     assert devices.refusals["192.0.2.1"].has_logged_in
 
 
-def test_the_last_release_gets_the_fields_that_it_knows_and_this_one_all(harness, tmp_path):
+def test_a_refusal_keeps_its_kind_on_the_way_to_another_node_and_in_the_file(harness, tmp_path):
     refusals = harness.broker.core.devices.refusals
     refusals["a"] = Refusal(1, "why", "where", True, RefusalKind.DENIAL, "a/b")
-    assert asyncio.run(device_clients.refusals(harness.broker, 4)) == {"a": (1, "why", "where", True)}
-    sent = json.dumps(asyncio.run(device_clients.refusals(harness.broker, len(Refusal._fields))))
+    sent = json.dumps(asyncio.run(device_clients.refusals(harness.broker, None)))
     assert refusal_of(json.loads(sent)["a"]).kind is RefusalKind.DENIAL
     write_devices(path := tmp_path / "list", StoredDevices(refusals=refusals))
     assert json.loads(path.read_text().splitlines()[-1])["refusals"] == [["a", 1, "why", "where"]]

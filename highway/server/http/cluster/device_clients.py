@@ -4,14 +4,15 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from highway.broker import Broker
+from highway.broker.refusals import Refusal
 from highway.foundations.turns import Turns
 from highway.server.http.measurements.lags import BRIEF_WAIT_S, summaries_of
 from highway.storage_access.callbacks import result_of
 
 
-async def refusals(broker: Broker, fields: int) -> dict[str, tuple[object, ...]]:
-    """Return the first `fields` fields of each client's last refusal. 0.17.0 asks for four."""
-    return {name: refusal[:fields] for name, refusal in broker.core.devices.refusals.items()}
+async def refusals(broker: Broker, _: object) -> dict[str, Refusal]:
+    """Return the last refusal of each client."""
+    return dict(broker.core.devices.refusals)
 
 
 async def publishers(broker: Broker, topics: list[str]) -> dict[str, tuple[str, str | None]]:
