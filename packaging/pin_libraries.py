@@ -1,6 +1,6 @@
 """Write the newest versions that pyproject.toml allows to constraints.txt. `make constraints` runs this file.
 
-uv resolves them, because pip can't do that for all CPU architectures and Python versions at once.
+uv resolves them, because pip can't do that for all CPU architectures at once.
 """
 
 import subprocess
@@ -21,8 +21,8 @@ def main() -> None:
         if not extra.startswith("test"):
             requirements += libraries
 
-    oldest_python = project["requires-python"].removeprefix(">=")
-    options = ["--universal", f"--python-version={oldest_python}", "--refresh", "--no-header", "--no-annotate"]
+    python = project["requires-python"].removeprefix(">=")
+    options = ["--universal", f"--python-version={python}", "--refresh", "--no-header", "--no-annotate"]
     command = [sys.executable, "-m", "uv", "pip", "compile", *options, "-"]
     pins = subprocess.check_output(command, input="\n".join(requirements), text=True)  # noqa: S603  a fixed command
     (FOLDER / "constraints.txt").write_text(HEADER + pins, "utf-8")

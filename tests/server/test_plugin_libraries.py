@@ -37,7 +37,7 @@ def refusal(monkeypatch, tmp_path):
 @pytest.mark.parametrize(
     ("plugin", "without", "ending"),
     [
-        (JWT_PLUGIN, "sqlalchemy", "`jwt` with: python -m pip install 'PyJWT>=2.16' 'sqlalchemy>=2.1'"),
+        (JWT_PLUGIN, "sqlalchemy", "`jwt` with: python -m pip install 'PyJWT>=2.16' 'sqlalchemy>=2.1.11'"),
         ("amqtt.contrib.http.UserAuthHttpPlugin", "sqlalchemy", "python -m pip install 'sqlalchemy[asyncio]'"),
         ("site_ldap.Plugin", "ldap", "python -m pip install python-ldap"),
         ("site_login.Plugin", None, "no other package for it, install it with: python -m pip install site_directory"),
