@@ -54,7 +54,7 @@ def needs_a_reason(value: object) -> bool:
         return False
     if dataclasses.is_dataclass(value):
         return not value.__dataclass_params__.frozen
-    return type(value).__module__ not in ("typing", "types", "__future__")
+    return type(value).__module__ not in ("typing", "types")
 
 
 def test_each_object_that_brokers_share_is_known_to_be_safe() -> None:

@@ -1,6 +1,6 @@
 """Write CSV (RFC 4180, with line feeds) so that a spreadsheet doesn't run a device's text as a formula.
 
-The `csv` module isn't used, because in Python 3.11 it doesn't quote a carriage return if lines end with a line feed.
+The `csv` module isn't used, because it can't be told to quote semicolons and tabs as well.
 """
 
 import re

@@ -44,8 +44,7 @@ logging.getLogger("asyncio").addFilter(lambda record: "returning true from eof_r
 def _cancellable() -> Iterator[None]:
     """Raise CancelledError if the task was cancelled during the block. Use this around every call into nats-py.
 
-    nats-py loses some cancellations. It catches them while it flushes, and it uses `asyncio.wait_for`, which on Python
-    3.11 ignores a cancellation that arrives together with the result. The task would keep running, and block shutdown.
+    nats-py catches cancellations while it flushes. The task would keep running, and block shutdown.
     """
     task = asyncio.current_task()
     assert task is not None

@@ -1,7 +1,5 @@
 """Checking a reading costs no more bytecodes than is recorded here."""
 
-import sys
-
 import pytest
 
 from tests.benchmarks.reading_costs import measure
@@ -25,6 +23,5 @@ NOISE = 0.01  # the builds of Python 3.15 differ a little
 
 @pytest.mark.interpreted("counts bytecodes")
 @pytest.mark.slow
-@pytest.mark.skipif(sys.version_info[:2] != (3, 15), reason="each version of Python has other bytecodes")
 def test_the_counted_bytecodes_are_those_that_are_recorded(tmp_path):
     assert measure(tmp_path) == pytest.approx(RECORDED, rel=NOISE)

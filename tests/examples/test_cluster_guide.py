@@ -71,7 +71,6 @@ class NatsPeer:
 
     def __init__(self, certificates, port, name, *, is_route=False):
         context = ssl.create_default_context(cafile=certificates / "ca.pem")
-        context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default from Python 3.13 on
         if name:
             context.load_cert_chain(certificates / f"{name}.pem", certificates / f"{name}.key")
         plain = socket.create_connection(("127.0.0.1", port), PATIENCE_S)

@@ -50,7 +50,6 @@ def chart(environment, token, cafile=None):
         connection = http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE_S)
     else:
         context = ssl.create_default_context(cafile=cafile)
-        context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default from Python 3.13 on
         connection = http.client.HTTPSConnection("127.0.0.1", port, timeout=PATIENCE_S, context=context)
     with closing(connection):
         headers = {"Authorization": f"Bearer {token}"} if token else {}

@@ -43,7 +43,7 @@ def test_the_guide_to_access_makes_users_and_locks_one_out(tmp_path):
         assert may_log_in("sensor-7", secrets["sensor-7"])
         made = json.loads(terminal.run("curl -X POST", compare=False))
         assert may_log_in(made["name"], made["secret"])
-    for part in (">> keys", "--psk-identity"):  # test_preshared_keys.py runs these, on a newer Python
+    for part in (">> keys", "--psk-identity"):  # test_preshared_keys.py runs these
         terminal.take(part)
     by_hand = "".join(blocks(section(terminal.page, "Set up a site by hand"), "console"))
     assert terminal.waiting == list(commands_of(by_hand))  # test_guides.py runs these

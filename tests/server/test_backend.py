@@ -258,7 +258,7 @@ def log_in(url, *clients, headers=None, **keys):
             return [await backend.accepts(CLIENT | client) for client in clients or [{}]]
         finally:
             await backend.close()
-            if url.startswith("https:"):  # aiohttp 3.11 returns before TLS has shut down, which needs this loop
+            if url.startswith("https:"):  # aiohttp may return before TLS has shut down, which needs this loop
                 await asyncio.to_thread(wait_until, lambda: not is_connected_to(url), what="the end of the connection")
 
     return asyncio.run(ask())

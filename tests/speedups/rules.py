@@ -403,6 +403,13 @@ def no_view_of_the_interpreter(sources):
 
 
 @rule
+def no_lazy_import(sources):
+    for source, node in compiled_nodes(sources, ast.Import, ast.ImportFrom):
+        if node.is_lazy:
+            yield source, node, "compiled code imports at once; use the name in an interpreted module"
+
+
+@rule
 def no_recursion(sources):
     for source in sources:
         functions = source.nodes(*FUNCTIONS) if source.is_compiled else []

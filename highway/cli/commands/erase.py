@@ -98,7 +98,7 @@ def _erase_directory(path: Path, settings: Settings | None, topic_filters: Seque
 def _erase_cluster(
     cluster: Settings, topic_filters: Sequence[str], work_dir: Path | None, *, apply_it: bool
 ) -> Erasure:
-    jetstream_engine()  # says how to install nats-py, which the next imports need
+    jetstream_engine()  # says how to install nats-py, which the lazy imports below need
     tell = partial(say, err=True)
     tell(f"warning: if the erasure leaves holes in a log, the cluster gets {FORMAT_9}")
     try:

@@ -89,7 +89,7 @@ class ClientCertificates:
             return
         if ssl_object.session_reused:
             return
-        # Use the private `_sslobj`. The public chain methods need Python 3.13, and don't give the expiry dates.
+        # Use the private `_sslobj`. The public chain methods don't give the expiry dates.
         issuers = (ssl_object._sslobj.get_verified_chain() or [])[1:]  # noqa: SLF001
         for issuer in issuers:
             if issuer not in self._issuers and len(self._issuers) < MAX_ISSUERS:

@@ -24,8 +24,7 @@ MEASUREMENT = "measurement"
 
 MAX_LINE_CHARS = 256 * 1024  # matching takes memory for each escape and field; InfluxDB allows 64 KiB for a string
 
-# Atomic groups prevent backtracking, so a hostile line takes no longer than a valid one. Possessive quantifiers are
-# equivalent, but match groups wrongly before Python 3.11.5.
+# Atomic groups prevent backtracking, so a hostile line takes no longer than a valid one.
 _MEASUREMENT = r"(?>(?:[^, \n\\]+|\\[, ]?)+)"
 _NAME = r"(?>(?:[^,= \n\\]+|\\[,= ]?)+)"
 _VALUE = r'(?>"(?>(?:[^"\\]+|\\.)*)"|[^,"\s]+)'

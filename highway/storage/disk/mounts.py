@@ -56,7 +56,7 @@ def _mount(path: Path) -> str:
 
 
 def _statx(path: Path, flags: int = 0) -> tuple[int, ...]:
-    """Return the fields of `_STATX`, or zeros after an error. conda-forge's Python lacks `os.statx`."""
+    """Return the fields of `_STATX`, or zeros after an error. Some builds of Python lack `os.statx`."""
     statx = getattr(_LIBC, "statx", None)
     buffer = ctypes.create_string_buffer(_STATX.size)
     if statx is None or statx(_AT_FDCWD, os.fsencode(path), flags, _STATX_MNT_ID_UNIQUE, buffer):

@@ -193,7 +193,6 @@ class CertificateAndSecret(Certificate, FileSecret):
 
 class PresharedKey(Visitor):
     method = login_methods.RequiredCertificates
-    is_alone = True  # it needs Python 3.13
 
     def configure(self, auth):
         self.listener["psk"] = {"file": str(self.accounts.key_file)}
