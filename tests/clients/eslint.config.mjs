@@ -6,7 +6,7 @@ import globals from "globals";
 
 const DASHBOARD = "highway/server/dashboard";
 const IN_BROWSER = [`${DASHBOARD}/**`, "examples/web-app/page/**", "packaging/manual/static/**"];
-const NOT_OURS = [".venv/", "build/", "dist/", "tests/clients/python_modules/", `${DASHBOARD}/vendor/`];
+const NOT_OURS = [".building/", ".venv/", "build/", "dist/", "tests/clients/python_modules/", `${DASHBOARD}/vendor/`];
 
 // These files are older than the rules. Don't add to the lists.
 const EXEMPT_MODULES = [
