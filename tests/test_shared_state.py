@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable
 from datetime import datetime, timedelta, timezone
 from pathlib import PurePath
-from types import MappingProxyType, ModuleType
+from types import LazyImportType, MappingProxyType, ModuleType
 
 import pytest
 import zstandard
@@ -24,7 +24,7 @@ LAYERS = ("bridge", "broker", "forwarding", "mqtt", "storage")
 TABLES = (dict, list, set)
 CONSTANTS = (
     *(str, bytes, int, float, type(None), tuple, frozenset, range, MappingProxyType, ModuleType, enum.Enum),
-    *(re.Pattern, struct.Struct, logging.Logger, datetime, timedelta, timezone, PurePath),
+    *(re.Pattern, struct.Struct, logging.Logger, datetime, timedelta, timezone, PurePath, LazyImportType),
 )
 # Every other object, and why several threads may use it.
 SHARED = {
