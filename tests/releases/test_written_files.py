@@ -1,8 +1,6 @@
 """Configuration files that Highway itself has written count as stored data: they still start a broker."""
 
-import os
 import subprocess
-from functools import partial
 
 import pytest
 
@@ -45,9 +43,5 @@ def test_the_files_of_config_init_and_the_last_good_configuration_start_a_broker
     assert version_serving(broker, earlier, site / "highway.yaml") == RELEASE
     last_good = broker.data / LAST_GOOD
     assert "max_half_open_per_address" in last_good.read_text()
-    check = [*PROGRAM, "config", "check", site / "highway.yaml"]
-    said = partial(subprocess.check_output, check, env=os.environ | broker.environment, stderr=subprocess.STDOUT)
-    assert b"upgrade: " in said()
     assert version_serving(broker, PROGRAM, last_good) == __version__
-    assert b"upgrade: " not in said()
     assert version_serving(broker, PROGRAM, site / "highway.yaml") == __version__

@@ -7,5 +7,4 @@ findings           decides which findings about an access rule are errors
 unread_files       finds files in conf.d that aren't read because of their names
 topic_prefixes     checks each listener's `topic_prefix` against the logins, rules and topic entries
 forwarded_topics   does so for sinks and bridges that take the `optional_topics`: connection events and receipts
-upgrade_steps      finds the settings whose effect changes with the upgrade to this release
 """

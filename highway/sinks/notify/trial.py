@@ -1,4 +1,4 @@
-"""Try each URL of a `notify` sink, with or without a test message."""
+"""Send a test message to each URL of a `notify` sink."""
 
 import asyncio
 
@@ -21,16 +21,3 @@ async def notify_everyone(name: str, section: SinkSection) -> list[Trial]:
     assert section.notify is not None
     services = [Service(line, url, section.timeout) for url, line in section.notify.read_urls().items()]
     return await asyncio.gather(*map(send, services))
-
-
-async def unusable_urls(section: SinkSection) -> list[str]:
-    """Return the reason for each URL that the sink refuses. This sends nothing."""
-    assert section.notify is not None
-    reasons = []
-    for url, line in section.notify.read_urls().items():
-        service = Service(line, url, section.timeout)
-        try:
-            await service.load()
-        except HighwayError as error:
-            reasons.append(f"{service.name}: {error}")
-    return reasons
