@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from functools import cached_property
 
+# 0.17.0 is the newest release whose bridges stop after one hop. Its gateways are still supported.
 CURRENT, RELEASE, MOSQUITTO = "current", "0.17.0", "mosquitto"
 
 

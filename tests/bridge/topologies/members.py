@@ -18,8 +18,8 @@ from tests.bridge.topologies.graph import CURRENT, MOSQUITTO, RELEASE
 from tests.bridge.topologies.link import HOST
 from tests.harness.broker_process import BrokerProcess, free_port
 from tests.releases.programs import program_of
+from tests.releases.recorded import COMMITS
 
-RELEASE_COMMIT = "3249f35c"  # the last release whose bridges stop after one hop
 # Only delays differ from the defaults. A connection waits at its link for as long as an outage lasts.
 DELAYS = {"backoff": "10ms..40ms", "connect_timeout": "5m"}
 
@@ -86,7 +86,7 @@ def _release_program():
     """Unpack the release once for each process, because its first start compiles all modules."""
     folder = tempfile.mkdtemp(prefix="highway-release-")
     atexit.register(shutil.rmtree, folder, ignore_errors=True)
-    return program_of(RELEASE_COMMIT, Path(folder))
+    return program_of(COMMITS[RELEASE], Path(folder))
 
 
 class Release(Highway):
