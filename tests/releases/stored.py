@@ -88,8 +88,6 @@ def publish_numbered(broker, sequences):
     with RawClient5.connected(broker.port, "numbering") as client:
         for sequence in sequences:
             numbering = [("highway-producer", "p"), ("highway-sequence", sequence)]
-            # Releases up to 0.17.0 know only these names.
-            numbering += [("producer", "p"), ("sequence", sequence)]
             client.publish("a/numbered", sequence.encode(), user_property=numbering)
 
 

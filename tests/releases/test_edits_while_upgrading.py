@@ -1,4 +1,7 @@
-"""The restart that upgrades notices an edit as any other start does."""
+"""The restart that upgrades notices an edit as any other start does.
+
+0.17.0 is the newest release whose LAST_RUN lacks the bridges, sinks and groups, so the start reads `last-good.yaml`.
+"""
 
 import pytest
 
@@ -7,7 +10,7 @@ from tests.harness.access import SiteBroker
 from tests.harness.broker_process import wait_until
 from tests.harness.jobs import shown
 from tests.harness.publisher import publish_all
-from tests.releases.programs import LAST_RELEASE_COMMIT, program_of
+from tests.releases.programs import LAST_RELEASE
 from tests.server.consent.renaming import (
     TOPICS,
     advised,
@@ -29,13 +32,13 @@ COMMANDS = {"topic": "commands/#", "log": "commands", "expires_after": "1d"}
 
 
 @pytest.fixture
-def old_site(request, tmp_path):
-    """Start a site with the last release. Its next start is the upgrade."""
+def old_site(request, tmp_path, released):
+    """Start a site with an earlier release. Its next start is the upgrade."""
 
-    def old_site(**settings):
+    def old_site(release="0.17.0", **settings):
         site = SiteBroker(tmp_path, **{"topics": TOPICS, **settings})
         request.addfinalizer(lambda: site.process and site.kill())
-        current, site.program = site.program, program_of(LAST_RELEASE_COMMIT, tmp_path)
+        current, site.program = site.program, released(release)
         site.start()
         site.program = current
         return site
@@ -43,8 +46,9 @@ def old_site(request, tmp_path):
     return old_site
 
 
-def test_a_renamed_sink_keeps_its_backlog(old_site, web):
-    site = old_site(sinks={"old": to_web(web, start="latest")})
+@pytest.mark.parametrize("release", ["0.17.0", LAST_RELEASE])
+def test_a_renamed_sink_keeps_its_backlog(old_site, web, release):
+    site = old_site(release, sinks={"old": to_web(web, start="latest")})
     leave_backlog(site)
     text = objection(site, "start", sinks={"new": to_web(web, start="latest")})
     assert advised(text) == ["reload", "--rename", "old", "new"]

@@ -1,4 +1,4 @@
-"""An upgrade deletes nothing from the full stores of 0.11.0, and a rollback finds all that is stored then."""
+"""An upgrade deletes nothing from the full stores of 0.11.0, and the last release finds all that is stored then."""
 
 import random
 
@@ -7,16 +7,14 @@ import pytest
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.http import request
-from tests.releases.programs import program_of
-from tests.releases.recorded import COMMITS
 
 QUICK = {"reaper_interval": "1s", "checkpoint_interval": "1s"}
 CANARY = {"topic": "canary", "log": "canary", "retention_bytes": "64KiB", "segment_bytes": "64KiB"}
 
 
 @pytest.fixture(scope="module")
-def release(tmp_path_factory):
-    return program_of(COMMITS["0.11.0"], tmp_path_factory.mktemp("release"))
+def release(released):
+    return released("0.11.0")
 
 
 def api(broker, path):
@@ -69,7 +67,7 @@ def test_a_log_at_five_times_its_limit_keeps_every_message(tmp_path, release, st
         assert received(broker, "archive", 200) == payloads
 
 
-def test_a_full_store_of_copies_survives_the_upgrade_and_the_rollback(tmp_path, release):
+def test_a_full_store_of_copies_survives_the_upgrade_and_the_rollback(tmp_path, release, last_release):
     topics = [{"topic": "plant/#", "log": "plant", "retention_bytes": "1MiB", "segment_bytes": "128KiB"}]
     broker = BrokerProcess(tmp_path, topics=topics, storage=QUICK)
     current, broker.program = broker.program, release
@@ -89,6 +87,6 @@ def test_a_full_store_of_copies_survives_the_upgrade_and_the_rollback(tmp_path, 
         flood(broker, "plant", "plant/camera")
         broker.stop()
 
-        broker.program = release
+        broker.program = last_release
         assert received(broker.start(), "later", 1000) == payloads[:1000]
     assert broker.lines("ERROR") == []

@@ -14,8 +14,6 @@ from tests.harness.commands import output_of
 from tests.jetstream.customers import SETTINGS, Customers
 from tests.jetstream.processes import storage_of
 from tests.jetstream.server import NatsServer
-from tests.releases.programs import program_of
-from tests.releases.recorded import COMMITS
 
 pytestmark = pytest.mark.slow
 
@@ -35,11 +33,6 @@ def new_site(request, tmp_path_factory):
     return new_site
 
 
-@pytest.fixture
-def release_0_12_0(tmp_path):
-    return program_of(COMMITS["0.12.0"], tmp_path)
-
-
 def identity_of(broker):
     """Return the name of the data and that of its first generation."""
 
@@ -52,9 +45,9 @@ def identity_of(broker):
     return asyncio.run(read())
 
 
-def test_a_copy_by_0_12_0_never_takes_up_an_earlier_identity(new_site, release_0_12_0, tmp_path):
+def test_a_copy_by_0_12_0_never_takes_up_an_earlier_identity(new_site, released, tmp_path):
     def run_0_12_0(*words):
-        subprocess.run([*release_0_12_0, *words], check=True, capture_output=True)
+        subprocess.run([*released("0.12.0"), *words], check=True, capture_output=True)
 
     first, single, second, third = (new_site(is_cluster=number != 1) for number in range(4))
     Customers(first.start(), tmp_path)

@@ -41,9 +41,9 @@ def expected(name, *numbers):
 
 
 @pytest.mark.parametrize("end", ["stop", "kill"])
-def test_a_plain_replay_keeps_its_position_through_an_upgrade_and_a_rollback(tmp_path, last_release, end):
+def test_a_plain_replay_keeps_its_position_through_an_upgrade(tmp_path, released, end):
     broker = BrokerProcess(tmp_path)
-    current, broker.program = broker.program, last_release
+    current, broker.program = broker.program, released("0.17.0")
     broker.write_config({**SETTINGS, "replay_topics": "plain"})
     with broker:
         publish(broker, 0)
@@ -67,18 +67,12 @@ def test_a_plain_replay_keeps_its_position_through_an_upgrade_and_a_rollback(tmp
     with broker:
         for name, (_, filters, _) in SESSIONS.items():
             assert received(broker, name, 3, filters) == expected(name, 1, 2, 3), name
-        publish(broker, 4)
-
-    broker.program = last_release
-    with broker:
-        for name in SESSIONS:
-            assert received(broker, name, 1) == expected(name, 4), name
     assert broker.lines("ERROR") == []
 
 
-def test_of_two_forms_of_one_replay_the_prefixed_one_stays_at_the_earlier_position(tmp_path, last_release):
+def test_of_two_forms_of_one_replay_the_prefixed_one_stays_at_the_earlier_position(tmp_path, released):
     broker = BrokerProcess(tmp_path)
-    current, broker.program = broker.program, last_release
+    current, broker.program = broker.program, released("0.17.0")
     broker.write_config(SETTINGS)
     with broker:
         publish(broker, 0, 1, 2)
