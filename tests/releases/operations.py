@@ -7,13 +7,13 @@ deadlines are past or thousands of years away, so no result depends on today's d
 
 import json
 import re
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 
 from tests.harness import packets
 from tests.harness.broker_process import PROGRAM, BrokerProcess, wait_until
 from tests.harness.http import request
 from tests.harness.raw_client import CONNACK, RawClient
+from tests.releases import patched_broker
 from tests.releases.details import BaseSite
 from tests.releases.stored import KEPT, storage_of
 from tests.sinks.conftest import secret_file
@@ -91,7 +91,7 @@ class Site(BaseSite):
                 "app": sink | {"http": {"url": f"{web.url}/app"}},
             },
         )
-        self.broker.program = program
+        self.broker.program, self.broker.module = program, patched_broker.__name__
 
     def gets_in(self, user, secret):
         with RawClient(self.broker.port) as client:
@@ -148,10 +148,9 @@ def check_users(site, recorded):
         for name, secrets in recorded["secrets"].items()
         for secret, works in zip(secrets, WORKING[name.partition("-")[2]], strict=True)
     ]
-    # These come first, because a newer secret would end them anyway. Each refusal takes a second.
-    ended = [(name, secret) for name, secret, works in logins if not works]
-    with ThreadPoolExecutor(len(ended)) as pool:
-        assert not any(pool.map(lambda login: site.gets_in(*login), ended))
+    # These come first, because a newer secret would end them anyway.
+    for name, secret, works in logins:
+        assert works or not site.gets_in(name, secret), name
     for name, secret, works in logins:
         assert not works or site.gets_in(name, secret), name
 

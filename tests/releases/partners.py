@@ -10,6 +10,7 @@ from contextlib import contextmanager
 
 from tests.harness.broker_process import PROGRAM, BrokerProcess, free_port, wait_until
 from tests.harness.databases import Postgresql
+from tests.releases import patched_broker
 from tests.releases.details import SMALL, BaseSite
 from tests.releases.stored import KEPT, storage_of
 
@@ -191,7 +192,7 @@ def check_sink(directory, nats, database):
     site.configure(database=database, moved_to="trimmed")
     with site.broker:
         site.publish("readings/press", b"4")
-        wait_until(lambda: 4 in values_in(database))
+        wait_until(lambda: 4 in values_in(database), every=0.1)  # each query starts a process of PostgreSQL
     assert values_in(database) == [1, 2, 3, 4]
 
 
@@ -199,7 +200,11 @@ def check_sink(directory, nats, database):
 def run_at(time_ms, directory, program=PROGRAM):
     """Run the broker with the data directory `clock`. Its wall clock starts at `time_ms`."""
     site = BaseSite()
-    site.broker = broker_in(directory, "clock", [*program[:-2], "-c", WITH_CLOCK.format(time_ms)])
+    site.broker = broker_in(directory, "clock", program)
+    if program == PROGRAM:
+        site.broker.module, site.broker.environment = patched_broker.__name__, {patched_broker.START_MS: str(time_ms)}
+    else:
+        site.broker.program = [*program[:-2], "-c", WITH_CLOCK.format(time_ms)]
     site.broker.write_config({"topics": [{"topic": "#", "log": "all", **KEPT}], "storage": storage_of(None)})
     with site.broker:
         yield site
