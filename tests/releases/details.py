@@ -365,7 +365,7 @@ def write(site):
         site.broker.kill()
 
 
-def check(site):
+def check(site, *, is_thorough):
     with site.receivers.running():
         with site.broker:
             check_devices(site)
@@ -378,6 +378,8 @@ def check(site):
             check_refused(site)
             check_bans(site)
             site.expect("mourner", b"gone")
+        if not is_thorough:
+            return
         # What this version has added to the earlier files opens too, and nothing comes twice.
         with site.broker:
             check_bans(site)

@@ -258,7 +258,7 @@ def write(directory, program, nats=None):
             site.broker.kill()
 
 
-def check(directory, nats):
+def check(directory, nats, *, is_thorough):
     recorded = json.loads((directory / "users.json").read_text())
     with site_in(directory, nats) as site:
         with site.broker:
@@ -267,6 +267,8 @@ def check(directory, nats):
             check_sinks(site)
             for run in RUNS:
                 check_alarms_go_on(site, run)
+        if not is_thorough:
+            return
         # What this version has added to the earlier files opens too, and nothing comes twice.
         site.web.taken.clear()
         with site.broker:

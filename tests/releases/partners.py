@@ -243,7 +243,7 @@ def write(directory, program, nats=None):
         leave_runs(directory, program)
 
 
-def check(directory, nats):
+def check(directory, nats, *, is_thorough):
     one, other = sites = pair(directory, nats)
     one.configure(other, moved_to="trimmed")
     other.configure(one, moved_to="trimmed")
@@ -252,6 +252,8 @@ def check(directory, nats):
         for site in sites:
             for check_one in check_commands, check_alarm, check_dollar_topic, check_moved_topic:
                 check_one(site)
+    if not is_thorough:
+        return
     # What this version has added to the earlier files opens too, and nothing comes twice.
     with one.broker, other.broker:
         for site in sites:

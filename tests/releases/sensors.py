@@ -191,22 +191,26 @@ def check_open_alarms(site, recorded):
     assert cut_to(recorded["mutes"], site.api("alarms/mutes")) == recorded["mutes"]
 
 
-def check_alarms_go_on(site):
+def check_alarms_go_on(site, *, closes_doors):
+    """The alarm of a closed door takes five real seconds to clear."""
     expected = [(HELD, "equals")]
     for run in RUNS:
         site.read(f"cold/{run}/acknowledged", 11, temp=-7)
         site.read(f"cold/{run}/pending", 9, 10, temp=-10)
         site.read(f"cold/{run}/firing", 11, 21, temp=-20)
         site.read(f"cold/{run}/missing", 51, temp=-20)
-        site.publish(f"door/{run}/firing", b'{"open": false}')
         expected.append((f"cold/{run}/pending", "above"))
-        expected += [(topic, "ok") for topic in (f"cold/{run}/firing", f"cold/{run}/missing", f"door/{run}/firing")]
+        expected += [(f"cold/{run}/firing", "ok"), (f"cold/{run}/missing", "ok")]
+        if closes_doors:
+            site.publish(f"door/{run}/firing", b'{"open": false}')
+            expected.append((f"door/{run}/firing", "ok"))
     with site.session("guard") as client:
         changes = [json.loads(message.payload) for message in client.messages(len(expected))]
     assert sorted((change["topic"], change["state"]) for change in changes) == sorted(expected)
     fired = {(change["since_ms"], change["time_ms"]) for change in changes if change["state"] == "above"}
     assert fired == {(JUNE_MS, JUNE_MS + 10 * MINUTE_MS)}
-    site.wait_for_notifications({topic for topic, _ in expected})  # an all-clear also names HELD, which is open
+    # An all-clear also names the doors whose alarms are still open.
+    site.wait_for_notifications({topic for topic, _ in expected} | {f"door/{run}/firing" for run in RUNS})
 
 
 def check_mutes_end(site):
@@ -246,19 +250,23 @@ def check_hold(directory, nats):
             check_history(site, recorded)
 
 
-def check(directory, nats):
+def check(directory, nats, *, is_thorough):
     recorded = json.loads((directory / "answers.json").read_text())
     with site_in(directory, nats) as site:
         with site.broker:
             check_history(site, recorded)
             check_births(site, "stopped")
             check_open_alarms(site, recorded)
-            check_alarms_go_on(site)
+            check_alarms_go_on(site, closes_doors=is_thorough)
             before = site.alarms()
+            assert sum(alarm["acknowledged_ms"] is not None for alarm in before.values()) == 3 * len(RUNS)
+            if not is_thorough:  # these checks of the release's data would otherwise follow the second start
+                check_births(site, "killed")
+                check_mutes_end(site)
+                return
         # What this version has added to the earlier files opens too.
         with site.broker:
             assert site.alarms() == before
-            assert sum(alarm["acknowledged_ms"] is not None for alarm in before.values()) == 3 * len(RUNS)
             check_history(site, recorded)
             check_births(site, "killed")
             check_mutes_end(site)

@@ -6,7 +6,7 @@ from tests.harness.commands import output_of
 from tests.harness.databases import Postgresql
 from tests.harness.stored_state import unknown_keys
 from tests.releases import partners
-from tests.releases.archives import name_of, opened, unpack
+from tests.releases.archives import is_thorough, name_of, opened, unpack
 from tests.releases.recorded import RELEASES
 
 ARCHIVES = sorted(RELEASES.glob("*/partners/*.tar.xz"))
@@ -21,7 +21,7 @@ def database():
 @pytest.mark.parametrize("archive", ARCHIVES, ids=name_of)
 def test_bookmarks_commands_alarms_and_moved_topics_of_a_release_open_whole(archive, tmp_path):
     with opened(archive, tmp_path) as nats:
-        partners.check(tmp_path, nats)
+        partners.check(tmp_path, nats, is_thorough=is_thorough(archive))
     output_of("log", "verify", "--data-dir", tmp_path / "partner")
     assert unknown_keys(tmp_path / "partner") == []
 

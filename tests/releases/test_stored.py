@@ -19,7 +19,7 @@ from tests.harness.broker_process import PROGRAM, ROOT, wait_until
 from tests.harness.commands import output_of
 from tests.harness.raw_client import PUBREC
 from tests.releases import stored
-from tests.releases.archives import name_of, opened
+from tests.releases.archives import is_thorough, name_of, opened
 from tests.releases.programs import LAST_RELEASE, release_of
 from tests.releases.recorded import RELEASES
 from tests.releases.stored import BULK, FIRST_RELEASE, MISSED, SESSIONS, Receivers, new_broker, publish_numbered
@@ -104,10 +104,10 @@ def test_what_a_release_stored_opens_whole(archive, tmp_path):
                 assert replayed(receivers.central, "site/a/out", 2) == [b"out-unsent", b"out-live"]
                 wait_until(lambda: b"out-live" in receivers.sunk, timeout=30)
                 assert receivers.sunk == [b"out-unsent", b"out-live"]
-        # What this version has added to the earlier files opens too.
-        with broker, broker.client("publisher") as publisher:
-            check_messages(broker)
-            check_sessions(broker, publisher, release, [])
+        if is_thorough(archive):  # what this version has added to the earlier files opens too
+            with broker, broker.client("publisher") as publisher:
+                check_messages(broker)
+                check_sessions(broker, publisher, release, [])
     if nats is None:
         output_of("log", "verify", "--data-dir", broker.data)
 
