@@ -13,7 +13,7 @@ from tests.harness import packets
 from tests.harness.broker_process import PROGRAM, BrokerProcess, wait_until
 from tests.harness.http import request
 from tests.harness.raw_client import CONNACK, RawClient
-from tests.releases import patched_broker
+from tests.releases import quick_broker
 from tests.releases.details import BaseSite
 from tests.releases.stored import KEPT, storage_of
 from tests.sinks.conftest import secret_file
@@ -91,7 +91,7 @@ class Site(BaseSite):
                 "app": sink | {"http": {"url": f"{web.url}/app"}},
             },
         )
-        self.broker.program, self.broker.module = program, patched_broker.__name__
+        self.broker.program, self.broker.module = program, quick_broker.__name__
 
     def gets_in(self, user, secret):
         with RawClient(self.broker.port) as client:

@@ -8,9 +8,9 @@ import json
 import time
 from contextlib import contextmanager
 
+from tests.dates.machine import Machine
 from tests.harness.broker_process import PROGRAM, BrokerProcess, free_port, wait_until
 from tests.harness.databases import Postgresql
-from tests.releases import patched_broker
 from tests.releases.details import SMALL, BaseSite
 from tests.releases.stored import KEPT, storage_of
 
@@ -200,11 +200,12 @@ def check_sink(directory, nats, database):
 def run_at(time_ms, directory, program=PROGRAM):
     """Run the broker with the data directory `clock`. Its wall clock starts at `time_ms`."""
     site = BaseSite()
-    site.broker = broker_in(directory, "clock", program)
-    if program == PROGRAM:
-        site.broker.module, site.broker.environment = patched_broker.__name__, {patched_broker.START_MS: str(time_ms)}
+    if program == PROGRAM:  # this broker is forked, which saves a second
+        site.broker = Machine(directory / "machine")
+        site.broker.data = directory / "clock"
+        site.broker.set(shift_ms=time_ms - time.time_ns() // 1_000_000, has_ntp=False)
     else:
-        site.broker.program = [*program[:-2], "-c", WITH_CLOCK.format(time_ms)]
+        site.broker = broker_in(directory, "clock", [*program[:-2], "-c", WITH_CLOCK.format(time_ms)])
     site.broker.write_config({"topics": [{"topic": "#", "log": "all", **KEPT}], "storage": storage_of(None)})
     with site.broker:
         yield site
