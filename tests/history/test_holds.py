@@ -129,10 +129,10 @@ def test_a_restore_keeps_a_hold(old, tmp_path):
     assert readings_after(old, 6) == 3
 
 
-def test_a_hold_whose_timer_the_last_release_has_started_never_ends(old):
+def test_a_hold_that_was_stored_with_a_timer_never_ends(old):
     old.restart(TYPO)
     key = HISTORY_LIMITS + b"rooms"
-    accepted, (limits, percent, _) = json.loads(old.storage.meta.get(key))
+    accepted, (limits, percent) = json.loads(old.storage.meta.get(key))
     old.storage.put([(key, json.dumps([accepted, [limits, percent, old.storage.time.now_ms()]]).encode())])
     old.restart(TYPO)
     assert (len(holds(old)), readings_after(old, 30)) == (1, 3)

@@ -186,7 +186,7 @@ def test_a_new_directory_starts_with_links_to_empty_disks(tmp_path):
 def test_a_link_needs_no_record_of_the_last_run(data):
     part = move_to_disk(data, "logs")
     record = json.loads((data / LAST_RUN).read_text())
-    del record["mounts"]  # as the last release leaves it
+    del record["mounts"]  # as an earlier release leaves it
     (data / LAST_RUN).write_text(json.dumps(record))
     with unmounted(part):
         assert refusal_of_start(data).detail.startswith(f"{part} is empty")

@@ -121,7 +121,7 @@ def test_a_void_denial_loads_only_as_written(load, tmp_path, rules, settings, ex
 )
 def test_a_correct_denial_loads_and_so_does_its_last_good_copy(load, tmp_path, rules, settings):
     loaded = load(rules, **settings)
-    assert "as_written" not in to_yaml(loaded), "the last release refuses this key"
+    assert "as_written" not in to_yaml(loaded), "an unset key is omitted"
     assert load_last_good(loaded, tmp_path).broker.acl == loaded.broker.acl
 
 

@@ -63,6 +63,6 @@ def test_limits_from_before_a_rollback_do_not_apply_to_a_log_that_was_used_since
     site.reload(ENTRY | {"retention": "unlimited"})
     site.publish("room/1", [4])
     site.reload(RENAMED)
-    site.storage.put([stale])  # 0.17.0 leaves the key as it is
+    site.storage.put([stale])  # as after a run that didn't maintain the key
     site.restart(RENAMED)
     assert left_after(site, 1000) == 4

@@ -57,7 +57,7 @@ def test_raising_the_limit_ends_the_problem_until_the_new_limit_refuses(tmp_path
     assert named(harness) == [limit]
 
 
-def test_receipts_of_newer_kinds_are_stored_where_the_last_release_does_not_look(harness):
+def test_receipts_of_newer_kinds_are_stored_under_their_own_prefix(harness):
     core = harness.broker.core
     kinds = {kind for kind in ProblemKind if kind.row.is_of_site}
     for kind in kinds:
