@@ -11,6 +11,8 @@ from highway.storage.settings import DAY_MS, KIB, StorageSettings
 from tests.alarms.vehicle import Vehicle
 from tests.harness import packets
 
+pytestmark = pytest.mark.slow
+
 ON_S, OFF_S = 10, 20 * 3600 - 10
 YOUNG_RUNS = 30  # every log has then reached its retention, and its cap of passed gaps
 ENTRY = {
@@ -82,7 +84,6 @@ class Gateway(Vehicle):
         return largest
 
 
-@pytest.mark.slow
 def test_ten_times_as_many_runs_add_at_most_a_fifth_to_files_state_and_reads(tmp_path, monkeypatch):
     monkeypatch.setattr("highway.broker.operations.run_lists.MAX_RUNS", 20)  # so that the young site reaches this cap
     with asyncio.Runner() as runner:

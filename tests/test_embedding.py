@@ -32,6 +32,7 @@ def test_the_fixture_of_the_guide_works():
         example["test_a_reading_can_be_replayed"](broker)
 
 
+@pytest.mark.slow
 def test_two_brokers_run_in_an_event_loop_and_leave_nothing_behind(monkeypatch, tmp_path):
     monkeypatch.setenv("HIGHWAY__DATA_DIR", str(tmp_path / "real"))
 
@@ -59,6 +60,7 @@ def test_two_brokers_run_in_an_event_loop_and_leave_nothing_behind(monkeypatch, 
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_a_failed_or_cancelled_start_releases_the_directory_and_a_restart_keeps_messages(tmp_path):
     config = {"data_dir": tmp_path, "storage": {"journal_file_bytes": "4MiB", "reserve_bytes": "1MiB"}}
     broker = highway.Broker(config)

@@ -4,7 +4,9 @@ from tests.crash.mutations import DELIVERY_MUTANTS, MUTANTS, ROOT
 
 
 def test_every_mutation_applies_to_the_source():
-    counts = {mutant: (ROOT / mutant.file).read_text("utf-8").count(mutant.before) for mutant in MUTANTS + DELIVERY_MUTANTS}
+    counts = {
+        mutant: (ROOT / mutant.file).read_text("utf-8").count(mutant.before) for mutant in MUTANTS + DELIVERY_MUTANTS
+    }
     assert [mutant.name for mutant, count in counts.items() if count != mutant.times] == []
 
 

@@ -204,6 +204,7 @@ def wait_for_failures(broker, names, at_least):
         time.sleep(0.05)
 
 
+@pytest.mark.slow
 def test_each_repeated_task_is_shown_and_goes_on_while_the_broker_stays_ready(monkeypatch, caplog):
     for interval in INTERVALS:
         monkeypatch.setattr(interval, 0.05)

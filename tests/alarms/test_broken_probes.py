@@ -8,6 +8,8 @@ from highway.broker.operations import broker_uptime
 from tests.alarms.cold_store import WatchedSite
 from tests.alarms.nights import after
 
+pytestmark = pytest.mark.slow
+
 MISSING = [("missing", None)]
 OMITTED = object()
 by_reload_and_restart = pytest.mark.parametrize("apply", [WatchedSite.reload, WatchedSite.kill])

@@ -107,6 +107,7 @@ def test_with_arrival_the_readings_of_one_message_keep_their_timestamp_order(sit
     assert shown(site, site.polled, "cold/1") == {("cold/1", "temp"): (1, True)}
 
 
+@pytest.mark.slow
 @by_reload_and_restart
 def test_an_edit_of_alarm_time_keeps_timers_and_open_alarms(site, apply):
     site.reload(doors(time_field="at"))
@@ -140,6 +141,7 @@ def test_a_null_stops_no_held_timer_if_missing_is_off(site):
     assert (after(site, 299), after(site, 2)) == ([], OPEN)
 
 
+@pytest.mark.slow
 @by_reload_and_restart
 @pytest.mark.parametrize(
     ("before", "edited", "expected"),
@@ -158,6 +160,7 @@ def test_an_edited_rule_decides_anew_whether_the_last_null_counts(site, apply, b
     assert (site.changes(), after(site, 601)) == ([], expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("only_changes", [False, True])
 @pytest.mark.parametrize("first_with_date", [{"value": "open"}, {"value": None}, {"battery": 80}])
 def test_the_step_from_an_unset_clock_is_no_elapsed_time(site, only_changes, first_with_date):
@@ -207,6 +210,7 @@ def test_a_later_message_confirms_a_held_value_even_if_its_gateway_hangs_up_at_o
     assert site.changes() == OPEN
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reports", ["before the step", "after the step", "never"])
 def test_a_step_of_the_broker_clock_is_an_outage(site, reports):
     site.reload(doors())
@@ -272,6 +276,7 @@ def test_older_readings_of_two_uploaded_lists_show_no_clock_reset(site):
     assert site.changes() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True])
 def test_backfill_that_is_sent_again_clears_no_alarm(site, restarts):
     site.reload(cold(above=-15))
@@ -298,6 +303,7 @@ def upload(site, lead_ms, *temps):
     site.send("cold/1", {"all": readings})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("only_changes", [False, True])
 @pytest.mark.parametrize("lead_minutes", [0, 25, 60])
 @pytest.mark.parametrize(("temps", "expected"), [([3, -2, -2, -2, -2, 3], ["below"]), ([3, 3, -2, 3, -2, 3], [])])

@@ -40,6 +40,7 @@ def changes_after(site, seconds):
     return site.changes() + after(site, seconds)
 
 
+@pytest.mark.slow
 @by_reload_and_restart
 @pytest.mark.parametrize(
     ("wrong", "right", "levels", "expected"),
@@ -149,6 +150,7 @@ def test_an_edit_of_readings_finds_the_first_value_after_an_invalid_one(site):
     assert changes_after(site, 1) == [("ok", 50)]
 
 
+@pytest.mark.slow
 @by_reload_and_restart
 @pytest.mark.parametrize("keys", [{"time_field": "ts"}, {"time_format": "%Y-%m-%d %H:%M"}, {"time_zone": "+05:00"}])
 def test_an_edit_of_the_time_keys_makes_no_backfill_current(site, apply, keys):
@@ -171,6 +173,7 @@ def test_a_correction_with_a_new_time_field_takes_no_value_from_backfill(site, f
     assert changes_after(site, 70) == []
 
 
+@pytest.mark.slow
 @by_reload_and_restart
 def test_an_edited_threshold_keeps_the_first_bad_value_of_a_new_path(site, apply):
     site.reload(tanks())
@@ -183,6 +186,7 @@ def test_an_edited_threshold_keeps_the_first_bad_value_of_a_new_path(site, apply
     assert changes_after(site, 70) == MISSING
 
 
+@pytest.mark.slow
 @by_reload_and_restart
 @pytest.mark.parametrize("field", [WIDE, NARROW | {"scale": 2}, NARROW | {"type": "integer"}])
 def test_an_edit_that_leaves_the_only_value_invalid_does_not_delay_missing(site, apply, field):
@@ -234,6 +238,7 @@ def expire_messages(site):
     assert log.log_start_offset == log.log_end_offset
 
 
+@pytest.mark.slow
 @by_reload_and_restart
 @pytest.mark.parametrize(("level", "alarms"), [(None, MISSING), (120, [("above", 120)])])
 @pytest.mark.parametrize("order", ["backfill, edit", "edit, backfill", "edit, restart, backfill, edit"])

@@ -379,6 +379,7 @@ def test_after_corrections_the_open_alarms_are_those_of_the_last_values(site, se
     run.compare_alarms()
 
 
+@pytest.mark.slow
 def test_a_crash_soon_after_a_start_keeps_the_outage_before_it(site):
     site.reload(doors())
     site.send("door/1", b"open")

@@ -15,6 +15,7 @@ from tests.alarms.nights import SETTLE_S, Gateway, after, doors, minutes_of
 from tests.harness import packets
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "alarm", "values", "expected"),
     [
@@ -87,6 +88,7 @@ def test_an_open_door_alarms_by_the_clock_also_over_a_kill_and_a_reload(site):
     assert (after(site, 19), after(site, 2)) == ([], [("ok", "closed")])
 
 
+@pytest.mark.slow
 def test_a_forgotten_door_raises_no_alarm_after_a_kill(site):
     site.reload(doors())
     site.send("door/1", b"open")
@@ -169,6 +171,7 @@ def test_lists_that_overlap_have_no_stopped_clock(site):
         assert after(site, 3600) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [{}, {"per_topic": True}, {"durability": "SAFE"}])
 def test_the_clock_runs_after_a_power_cut(site, keys):
     site.reload(doors(**keys))

@@ -17,6 +17,8 @@ from tests.harness.fault_proxy import FaultProxy
 from tests.harness.mosquitto import mosquitto_listener, mosquitto_pub
 from tests.importing.installation import needs_broker
 
+pytestmark = pytest.mark.slow
+
 STATE_WILL = ("$SYS/broker/connection/site7/state", b"0", 1, True)
 
 
@@ -129,7 +131,6 @@ def test_the_mark_keeps_the_publisher_and_refuses_no_long_properties(length, is_
     assert is_sign_of_life(*marked, b"dry") != is_marked
 
 
-@pytest.mark.slow
 @needs_broker
 @pytest.mark.parametrize(
     "bridge",

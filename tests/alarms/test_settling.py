@@ -20,6 +20,7 @@ def test_a_second_flood_raises_a_second_alarm(site, kind, sign):
     assert minutes_of(site) == [(kind, 0, 0), ("ok", 241, 1), (kind, 301, 301)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rule", "values"),
     [
@@ -37,6 +38,7 @@ def test_one_alarm_stays_open(site, rule, values):
     assert len(site.alarms()) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "limit", "wrong"), [("below", 1, 0), ("below", 2, 1), ("below", 4, 3), ("above", 3, 4)]
 )

@@ -14,6 +14,8 @@ from tests.alarms.vehicle import Vehicle
 from tests.harness import packets
 from tests.harness.depth import seeds
 
+pytestmark = pytest.mark.slow
+
 HOUR_MS = 3_600_000
 DAY_S = 86_400
 DEAD = [("road/dead", "silent")]
@@ -127,7 +129,6 @@ class Shifts:
                 assert not self._is_due(topic, watch.in_run_s - late_s, watch.surely_s - late_s), (topic, vars(watch))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("boot_date", "sync_s"), [("right", 0), ("same", 0), ("older", 0), ("right", 1.5)])
 @pytest.mark.parametrize("seed", seeds(2))
 def test_no_alarm_is_false_or_later_than_the_manual_allows(site, boot_date, sync_s, seed):
@@ -222,7 +223,6 @@ def test_a_thinned_list_never_overstates_the_uptime_and_loses_a_small_share():
         assert 0.9 * count * 10_000 <= counted_ms <= count * 10_000
 
 
-@pytest.mark.slow
 def test_timers_that_span_more_runs_than_the_list_holds_come_due(site, monkeypatch):
     monkeypatch.setattr("highway.broker.operations.run_lists.MAX_RUNS", 8)
     monkeypatch.setattr("highway.broker.operations.run_lists._EXACT_RUNS", 1)
@@ -336,7 +336,6 @@ def test_short_runs_store_the_device_list_and_the_progress_of_the_check(site):
     assert json.loads(site.harness.storage.meta.get(b"V/p\0"))["doors"] >= end
 
 
-@pytest.mark.slow
 def test_the_unread_parts_of_a_list_that_nobody_needs_stay_few(site):
     for number in range(15):
         site.send("early", b"1")

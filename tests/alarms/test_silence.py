@@ -100,6 +100,7 @@ def test_a_pause_of_the_process_is_no_silence_of_its_sensors(site):
     assert site.states() == [("road/1", "silent")]
 
 
+@pytest.mark.slow
 def test_a_broker_that_never_runs_for_a_whole_limit_still_raises_alarms(site):
     site.send("road/dead")
     found = []
@@ -189,6 +190,7 @@ def test_a_fleet_that_goes_silent_takes_many_turns(site, monkeypatch):
     assert sorted(set(ends)) == [*range(0, 95, 10), 95]
 
 
+@pytest.mark.slow
 def test_a_sensor_is_evaluated_at_its_deadline_and_not_at_each_check(site, monkeypatch):
     evaluated, change_of = [], alarms.SilenceEvaluation.change_of
     monkeypatch.setattr(alarms.SilenceEvaluation, "change_of", lambda *given: evaluated.append(1) or change_of(*given))
@@ -230,6 +232,7 @@ def test_an_idle_watch_sleeps_until_a_message_or_a_reload(site, monkeypatch):
     assert site.run(counted()) == [1, 1, 2, 2, 3]
 
 
+@pytest.mark.slow
 def test_an_alarm_crosses_a_bridge(monkeypatch):
     monkeypatch.setattr("highway.alarms.silence.watch.CHECK_S", 0.01)
     topics = [{"topic": "road/#", "log": "road", "silent_after": "1s"}]
@@ -292,6 +295,7 @@ def test_an_open_silence_becomes_urgent_with_a_rule_of_its_entry(site):
     assert site.run(urgencies()) == [True]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("retention_s", "known_s", "new_s"), [(None, 300, 60), (3600, 300, 60), (240, 120, 60), (20, 60, 10)]
 )

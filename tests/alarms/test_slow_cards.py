@@ -13,6 +13,8 @@ from tests.alarms.nights import doors
 from tests.alarms.vehicle import Vehicle
 from tests.harness.depth import seeds
 
+pytestmark = pytest.mark.slow
+
 LIMIT_S = 8  # `for` and `missing_after`
 MARGIN_S = 4  # the broker's doubt beyond two stalls, if they follow without a pause
 NOTICED_S = 2  # the broker may miss a shorter stall; see highway/alarms/README.md
@@ -80,7 +82,6 @@ class Probe:
         self.next_fault_s = now_s + 2 * long_s + self.chance.randint(0, 5)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("sync_s", [1.5, 2, 2.3, 4])
 @pytest.mark.parametrize("seed", seeds(1))
 def test_each_long_fault_fires_once_and_no_short_one_does(site, sync_s, seed):

@@ -109,6 +109,7 @@ def test_an_outage_pauses_local_timers_and_keeps_since(site, monkeypatch):
     assert [(one["since_ms"], one["time_ms"]) for one in site.alarms()] == [(opened_ms, opened_ms + 65 * MINUTE_MS)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("next_minute", "fired_minute"), [(1, 2), (59, 61), (61, 62)])
 def test_an_outage_counts_only_if_the_device_has_recorded_through_it(site, monkeypatch, next_minute, fired_minute):
     site.reload(cold(above=5, **{"for": "2m"}))
@@ -121,6 +122,7 @@ def test_an_outage_counts_only_if_the_device_has_recorded_through_it(site, monke
     assert minutes_of(site) == [("above", fired_minute, 0)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("edit", ["reload", "kill"])
 @pytest.mark.parametrize(
     "before",
@@ -211,6 +213,7 @@ def test_an_idle_check_sleeps_until_a_message_comes(site, monkeypatch, keys):
     assert (site.run(wait(), turns=50), site.run(wait(9))) == (None, "awake")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("only_changes", [False, True])
 def test_a_stored_sensor_goes_on_like_one_in_memory(only_changes):
     """Only the one in memory takes the short way for normal readings."""
@@ -254,6 +257,7 @@ def test_polled_and_fresh_pages_show_the_samples_that_the_rules_hold(site, seed)
                 assert {key: value if is_good else None for key, (value, is_good) in page.items()} == held
 
 
+@pytest.mark.slow
 def test_polls_continue_the_search_for_a_held_value_and_parse_no_message_twice(site, monkeypatch):
     site.reload(tanks())
     site.send("tank/1", {"level": 5}, *({"flow": number} for number in range(11_000)))
@@ -272,6 +276,7 @@ def test_polls_continue_the_search_for_a_held_value_and_parse_no_message_twice(s
         assert (page["tank/1", "level"], page["tank/1", "flow"], len(parsed)) == ((5, True), (10_999, False), 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("apply", [WatchedSite.reload, WatchedSite.kill])
 @pytest.mark.parametrize("is_check_behind", [False, True])
 def test_a_corrected_filter_evaluates_the_messages_in_the_other_log(tmp_path, apply, is_check_behind):

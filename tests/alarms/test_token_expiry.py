@@ -9,6 +9,8 @@ from tests.broker.access.token_site import SESSION, Tokens, token
 from tests.broker.workers import leave
 from tests.harness import packets5
 
+pytestmark = pytest.mark.slow
+
 TOPIC = "pump/7/link"
 
 

@@ -25,6 +25,7 @@ def test_a_backlog_gives_the_alarms_that_live_readings_would_have_given(site):
     assert site.harness.storage.logs["_alarms"].high_watermark == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("alarm", "values", "expected"),
     [
@@ -59,6 +60,7 @@ def test_values_begin_and_end_an_alarm(site, alarm, values, expected):
 HOT = {"alarm": {"above": 30}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "payloads", "expected"),
     [
@@ -130,6 +132,7 @@ def test_each_message_is_checked_by_the_rule_of_its_time(site):
     assert site.changes() == [("above", 11), ("ok", 5), ("above", 2)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "entries", [[cold()], [cold(below=0)], [], [{"topic": "cold/1", "log": "one"}, cold(above=10)]]
 )

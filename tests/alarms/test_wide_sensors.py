@@ -35,6 +35,7 @@ def appends(site, monkeypatch):
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("readings", [[bits(50, 1)], [{name: 1} for name in bits(50, 1)]], ids=["together", "singly"])
 def test_a_sensor_is_stored_once_for_all_its_alarms_in_a_batch(site, appends, readings):
     site.reload(plcs(50))

@@ -57,6 +57,7 @@ def site(tmp_path):
     return site
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["reload", "restart", "kill"])
 @pytest.mark.parametrize(("start", "added"), [("stored", ["new"]), ("earliest", ["old", "new"])])
 @in_loop
@@ -109,6 +110,7 @@ async def test_messages_that_were_deleted_while_their_filter_was_removed_are_not
     assert await site.forwarded() == {"q/a": ["after"]}
 
 
+@pytest.mark.slow
 @in_loop
 async def test_the_older_messages_of_an_added_log_are_no_lag(site):
     await site.configure("p/a")
@@ -117,6 +119,7 @@ async def test_the_older_messages_of_an_added_log_are_no_lag(site):
     assert site.bridge.lag_records == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("logs", "topics"), [(["a"], ["q/a"]), (["other"], ["p/a"]), (["a", "other"], ["p/a", "q/a"])])
 @in_loop
 async def test_a_seek_brings_older_messages_only_for_its_logs_and_the_filters_of_that_time(site, logs, topics):

@@ -11,6 +11,7 @@ from tests.bridge.commands import ALL, in_loop
 from tests.bridge.in_process import CENTRE, new_bridge, publish, settled
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("peer", "incoming_bytes", "has_suspect", "expected"),
     [(CENTRE, 2500, False, 50), (CENTRE, 0, False, 1), (CENTRE, 2500, True, 1), (Peer(), 2500, False, 1)],

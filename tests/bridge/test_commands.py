@@ -26,6 +26,7 @@ def copy_of(harness, directory):
     return BrokerHarness(shutil.copytree(harness.directory, directory / "copy"), clock=clock)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("centre", LAYOUTS, indirect=True)
 @pytest.mark.parametrize("has_ended", [False, True], ids=["session", "no session"])
 @pytest.mark.parametrize(
@@ -54,6 +55,7 @@ async def test_waiting_commands_outlast_the_session_and_the_filter(gateway, cent
     assert list(bridge._bookmarks.of(centre.broker.core.generation)) == [after.split()[0]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("filter_of_copy", [ALL, "site8/# in 1"])
 @in_loop
 async def test_a_copy_takes_no_command_from_the_original(gateway, centre, tmp_path, filter_of_copy):
@@ -69,6 +71,7 @@ async def test_a_copy_takes_no_command_from_the_original(gateway, centre, tmp_pa
     assert stored(copy) == (stored(gateway) if filter_of_copy == ALL else [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("entry", "client_id", "expected"),
     [(ALL, "up-data", [b"waited", b"setting"]), (ALL, "another", [b"setting"]), (FRESH, "up-data", [])],
@@ -124,6 +127,7 @@ async def test_commands_that_are_deleted_without_a_session_are_counted_once(gate
         end_session(centre)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("centre", ["per topic"], indirect=True)
 @pytest.mark.parametrize("waiting", [0, 2])
 @in_loop
@@ -155,6 +159,7 @@ async def test_a_bookmark_from_before_the_remembered_removals_shows_a_loss(gatew
     assert losses(await fetch(gateway, centre, ALL)) == {"lost": 1, "sessions_lost": 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_ended", [False, True], ids=["session", "no session"])
 @pytest.mark.parametrize("after", [PRESS, ALL], ids=["same", "wider"])
 @in_loop
@@ -181,6 +186,7 @@ async def test_a_bookmark_from_before_the_retained_commands_brings_them(gateway,
     assert stored(gateway) == [b"1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("user", ["first", "second"])
 def test_a_bookmark_serves_only_the_owner_of_its_session(centre, user):
     def subscribe(owner, *properties):
@@ -213,6 +219,7 @@ async def test_a_refused_command_that_cannot_wait_at_the_centre_is_a_dead_letter
     assert losses(bridge) == {"skipped": 2, "set_aside": 2}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("centre", LAYOUTS, indirect=True)
 @pytest.mark.parametrize("has_ended", [False, True], ids=["session", "no session"])
 @pytest.mark.parametrize(("published", "entry"), [(0, 1), (1, 0), (0, 0), (1, 1)])
@@ -411,6 +418,7 @@ async def test_a_refused_command_that_no_filter_matches_stays_until_its_filter_r
     assert (len(stored(gateway)), bridge.status()["set_aside"]) == (1, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("later", [1, 30], ids=["remembered", "sequence forgotten"])
 @in_loop
 async def test_a_refused_command_is_a_dead_letter_until_the_operator_retries(gateway, centre, later):
@@ -487,6 +495,7 @@ async def test_a_centre_in_doubt_tells_the_older_age_of_a_command(gateway, centr
     assert (stored(gateway), bridge.counters.expired) == ([b"monday"], 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gateway_ahead_s", [0, 86400])
 @in_loop
 async def test_expires_after_at_the_gateway_counts_the_time_at_the_centre(gateway, centre, gateway_ahead_s):
@@ -516,6 +525,7 @@ async def test_an_expired_retained_command_does_not_return_with_a_new_session(ga
     assert stored(gateway) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("waited_s", "delivered"), [(5, 1), (11, 0)])
 @in_loop
 async def test_expires_after_counts_the_time_as_a_dead_letter(gateway, centre, waited_s, delivered):

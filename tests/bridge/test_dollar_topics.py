@@ -2,12 +2,16 @@
 
 import struct
 
+import pytest
+
 from highway.clock import SystemClock
 from highway.storage import FLAG_RETAIN, Durability
 from tests.bridge.conftest import wait_until_subscribed
 from tests.bridge.messages import numbers, publish, retained, stored, subscriber
 from tests.cli.data_directory import open_storage
 from tests.harness.broker_process import wait_until
+
+pytestmark = pytest.mark.slow
 
 STATE = "$SYS/broker/connection/up/state"
 

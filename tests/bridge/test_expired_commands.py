@@ -58,6 +58,7 @@ class Site:
         return sorted(key.partition(b"\0")[2] for key, _ in self.gateway.storage.meta.items(b"v/"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("direction", ["in", "both"])
 @pytest.mark.parametrize("retain", ["keep", "drop"])
 @pytest.mark.parametrize("seed", seeds(2))
@@ -77,6 +78,7 @@ async def test_each_command_is_stored_once_however_often_it_is_fetched(gateway, 
             age_s += pause_s + transit_s
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["3.1.1", 5])
 @in_loop
 async def test_expired_commands_on_many_topics_neither_return_nor_are_deleted(gateway, tmp_path, monkeypatch, protocol):

@@ -6,6 +6,8 @@ from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.log_reader import read_log
 from tests.harness.publisher import publish_all
 
+pytestmark = pytest.mark.slow
+
 PLAIN = {"topic": "commands/#", "log": "commands"}
 
 
@@ -13,7 +15,6 @@ def with_mailbox(pattern):
     return PLAIN | {"expires_after": "1h", "mailbox": pattern}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("direction", ["in", "out"])
 def test_a_new_mailbox_does_not_hide_the_command_of_another_broker(tmp_path, direction):
     for name in ("first", "second"):

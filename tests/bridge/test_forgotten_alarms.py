@@ -75,6 +75,7 @@ def test_the_next_connect_brings_back_an_alarm_that_was_forgotten_during_an_outa
     site.loop.run_until_complete(run())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_corrected", [True, False])
 @pytest.mark.parametrize("is_forgotten_first", [True, False])
 def test_a_stale_alarm_stays_forgotten_with_the_next_gateway(site, monkeypatch, is_corrected, is_forgotten_first):

@@ -4,6 +4,8 @@ import pytest
 
 from tests.harness.log_reader import read_log
 
+pytestmark = pytest.mark.slow
+
 
 def publish(client, topic, first, count):
     for number in range(first, first + count):

@@ -8,11 +8,12 @@ from tests.harness.command_ledger import ENTRIES, outcomes_at, waiting_at
 from tests.harness.log_reader import read_log
 from tests.harness.publisher import publish_all
 
+pytestmark = pytest.mark.slow
+
 # The mailbox holds about 25 of them, so the rest exceeds even an empty one.
 COMMANDS = [b"%03d" % number + bytes(600) for number in range(60)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_backlog", [True, False], ids=["backlog", "live"])
 def test_the_commands_wait_at_the_gateway_and_hold_up_nothing_else(tmp_path, is_backlog):
     centre = BrokerProcess(tmp_path, topics=ENTRIES, limits={"max_mailbox_bytes": "64KiB"})

@@ -150,6 +150,7 @@ def assert_each_command_is_stored_once(site):
     assert (site.forwarder.state, len(site.target.open_links)) == ("connected", 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("answers", "accepted"),
     [
@@ -192,6 +193,7 @@ def test_a_broker_that_answers_no_second_connection_is_reached(site):
     assert site.forwarder.state == "connected"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answer", [ACCEPT, REFUSE, IGNORE, TAKE_OVER_AND_CUT])
 def test_a_lost_session_is_counted_although_the_plain_login_has_created_a_new_one(site, answer):
     site.target.answers = deque([ACCEPT, REFUSE, answer, ACCEPT])
@@ -223,6 +225,7 @@ def test_commands_that_are_on_a_slow_link_at_the_takeover_are_stored(site, answe
     assert centre.accepted == ["plain", "bridge"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("delay_s", "size"), [(1, 0), (0.01, read_ahead.MAX_HELD_BYTES // 20)], ids=["slow", "large"])
 def test_a_backlog_beyond_the_limits_keeps_the_plain_connection(site, delay_s, size, monkeypatch):
     held, hand_over = [], read_ahead.ReadAhead.hand_over
@@ -270,6 +273,7 @@ def test_no_reading_is_written_to_a_replaced_connection(site, monkeypatch):
     assert sum(readings) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after_s", [1.5, 2.5, 6], ids=["pause", "second login", "takeover"])
 def test_a_stop_during_the_logins_leaves_no_socket_or_task(site, after_s):
     site.target.answers = deque([REFUSE, ACCEPT if after_s > 5 else IGNORE])

@@ -185,6 +185,7 @@ async def test_what_a_bridge_to_the_broker_itself_makes_goes_upstream_too(sites)
     assert [message.topic for message in c.messages()] == ["$replay/earliest/t", "$replay/earliest/slow/t"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("copied", [slice(None), slice(1)], ids=["all properties", "only the tags"])
 @in_loop
 async def test_a_command_with_the_properties_of_a_reading_goes_back_down_its_way(sites, copied):
@@ -331,6 +332,7 @@ async def test_a_two_way_gateway_takes_what_another_has_sent_to_a_third_party_bu
     assert a.payloads() == [b"a", b"b"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("max_hops", "count"), [(None, 0), (2, 1)])
 @in_loop
 async def test_only_max_hops_lets_a_message_pass_from_one_third_party_to_another(sites, caplog, max_hops, count):
@@ -393,6 +395,7 @@ async def log_in(site, bridge, ends):
     return peer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("address", "settings", "ends", "brokers"), THIRD_PARTIES)
 @in_loop
 async def test_a_third_party_is_skipped_only_if_an_earlier_broker_certainly_sends_there(
@@ -408,6 +411,7 @@ async def test_a_third_party_is_skipped_only_if_an_earlier_broker_certainly_send
     assert len(await b.send_to_third_party(outer[b], peer)) == brokers - 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("address", "settings", "ends", "brokers"), THIRD_PARTIES)
 @in_loop
 async def test_a_third_partys_message_is_dropped_only_if_the_receiver_certainly_fetches_it(
@@ -426,6 +430,7 @@ async def test_a_third_partys_message_is_dropped_only_if_the_receiver_certainly_
     assert len(b.payloads()) == brokers - 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("connections", "copies"), [([CLOUD], 0), ([LAN], 1), ([LAN, CLOUD], 0), ([CLOUD, LAN], 1)], ids=str
 )
@@ -481,6 +486,7 @@ async def test_a_gateway_takes_what_its_clone_has_fetched_from_another_third_par
     assert clone.payloads() == [b"1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 40])
 @pytest.mark.parametrize("is_live", [False, True])
 @pytest.mark.parametrize("third_party", ThirdParty)

@@ -8,6 +8,8 @@ from tests.bridge.peers import running
 from tests.harness.broker_process import free_port
 from tests.harness.raw_client import RawClient
 
+pytestmark = pytest.mark.slow
+
 COMMANDS = [("c/door", b"%d" % number) for number in range(300)]
 
 
@@ -17,7 +19,6 @@ def send_commands(port, qos):
             office.publish(topic, payload, qos=qos)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("protocol", [5, "3.1.1"])
 @pytest.mark.parametrize(("item", "stored"), [("c/# in 2", COMMANDS), ("readings/# out 1", [])])
 @in_loop
@@ -35,7 +36,6 @@ async def test_queued_qos_2_commands_are_taken_once(tmp_path, protocol, item, st
             assert (later.session_present, later.waiting_messages()) == (True, [])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("make", ["mosquitto", "nats-server"])
 @pytest.mark.parametrize("topics", [["c/door in 1", "c/# in 1"], ["c/# in 1"]], ids=["added", "replaced"])
 @in_loop

@@ -8,6 +8,8 @@ from tests.harness.fault_proxy import FaultProxy
 from tests.harness.mosquitto import Mosquitto, mosquitto_pub
 from tests.importing.installation import needs_broker
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_clean_session_fetches_nothing_of_an_outage_and_reports_no_loss(new_pair):
     pair = new_pair(topics=["valve/# in 1"], clean_session=True)

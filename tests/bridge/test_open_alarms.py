@@ -17,6 +17,8 @@ from tests.harness.commands import highway
 from tests.harness.http import request
 from tests.harness.raw_client import RawClient
 
+pytestmark = pytest.mark.slow
+
 ALARMS = "$highway/alarms/#"
 COLD = {"topic": "cold/+", "silent_after": "1h", "fields": {"temp": {"alarm": {"above": 5, "urgent": True}}}}
 RULES = [
@@ -106,7 +108,6 @@ def test_a_new_gateway_clears_the_alarms_of_the_sensors_that_it_finds_normal(cen
         assert centre.open().keys() == {"cold/dead", "cold/pending", "cold/bad", "secret/1"}
 
 
-@pytest.mark.slow
 def test_a_forgotten_alarm_stays_away_if_the_gateway_may_not_clear_it(centre, tmp_path):
     centre.has_from_old_gateway("secret/1", "temp", "above")
     with centre.gateway(tmp_path) as measure:
@@ -122,7 +123,6 @@ def test_a_forgotten_alarm_stays_away_if_the_gateway_may_not_clear_it(centre, tm
         assert centre.open() == {"cold/a": "above"}
 
 
-@pytest.mark.slow
 def test_a_restored_gateway_brings_its_open_alarms_back_and_clears_later_ones(centre, tmp_path):
     with centre.gateway(tmp_path / "data") as measure:
         measure(a=9, b=1, same=9)
@@ -142,7 +142,6 @@ def test_a_restored_gateway_brings_its_open_alarms_back_and_clears_later_ones(ce
         assert centre.open().keys() == {"cold/a", "cold/same"}
 
 
-@pytest.mark.slow
 def test_changes_that_wait_in_the_backlog_are_not_sent_twice(centre, tmp_path, monkeypatch):
     async def held_back(bridge, *arguments):
         while not centre.comparisons:  # noqa: ASYNC110  the bridge has no event for this

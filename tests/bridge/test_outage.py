@@ -17,6 +17,8 @@ from tests.harness.fake_broker import FakeBroker
 from tests.harness.fault_proxy import FaultProxy
 from tests.harness.timing import PATIENCE_S
 
+pytestmark = pytest.mark.slow
+
 HOURS = 7 * 24
 READINGS = 20  # in an hour
 PAYLOAD_BYTES = 2000
@@ -24,7 +26,6 @@ KIB = 1024
 LIMIT = 2048 * KIB  # enough for two days
 
 
-@pytest.mark.slow
 def test_after_a_week_without_a_link_the_newest_messages_arrive_and_the_others_are_a_counted_gap(tmp_path: Path):
     storage = replace(SMALL, max_bytes=LIMIT, journal_file_bytes=256 * KIB, checkpoint_bytes=256 * KIB)
     harness = BrokerHarness(tmp_path, ((b"#", "plant", Durability.BALANCED),), storage=storage)

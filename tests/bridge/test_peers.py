@@ -18,6 +18,8 @@ from tests.harness.fault_proxy import FaultProxy
 from tests.harness.raw_client import RawClient
 from tests.harness.timing import PATIENCE_S
 
+pytestmark = pytest.mark.slow
+
 
 def subscriber(port, *topic_filters, qos=0):
     client = RawClient.connected(port, "subscriber")

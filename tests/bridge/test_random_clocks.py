@@ -17,6 +17,8 @@ from tests.harness.clock import ManualClock
 from tests.harness.fake_broker import FakeBroker
 from tests.harness.timing import PATIENCE_S
 
+pytestmark = pytest.mark.slow
+
 HOUR_S = 3600
 DAY_S = 24 * HOUR_S
 LIMIT_S = HOUR_S  # of retention, sessions, message expiry, the delay and `max_age`
@@ -162,7 +164,6 @@ def gateway(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Gateway]
     gateway.harness.dispose()
 
 
-@pytest.mark.slow
 def test_a_wrong_clock_harms_only_what_was_stored_while_it_was_wrong(gateway: Gateway) -> None:
     with FakeBroker() as central:
         asyncio.run(gateway.forward(central))  # the bridge gets its position

@@ -9,6 +9,8 @@ from tests.harness import packets5
 from tests.harness.broker_process import ROOT
 from tests.harness.fake_broker import FakeBroker
 
+pytestmark = pytest.mark.slow
+
 NOT_AUTHORIZED, SERVER_UNAVAILABLE = 0x87, 0x88
 
 

@@ -31,6 +31,7 @@ CAUSES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("cause", CAUSES)
 def test_new_values_and_deletions_arrive_although_their_messages_do_not(gateway, centre, cause, restarts):
@@ -98,6 +99,7 @@ def test_the_first_address_gets_the_values_that_went_to_the_second(gateway, cent
     assert retained(centre) == {b"p/a": b"2"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("expiry", [{}, {"message_expiry_interval": 9000}], ids=["lasting", "expiring"])
 @pytest.mark.parametrize("cause", [*CAUSES, "filter", "address", "upgrade"])
 def test_a_value_that_has_arrived_never_replaces_a_newer_one_of_the_centre(gateway, centre, cause, expiry):

@@ -134,6 +134,7 @@ def new_site(tmp_path, new_gateway):
         yield new_site
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "protocol", "retain"),
     [("mosquitto", "3.1.1", "keep"), ("mosquitto", 5, "drop"), ("highway", "3.1.1", "keep"), ("highway", 5, "drop")],
@@ -165,6 +166,7 @@ def test_each_reading_is_stored_once_over_outages_and_a_restart(new_site, make, 
     site.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["3.1.1", 5])
 def test_a_lost_session_brings_only_changed_values_and_a_lost_value_is_news_again(tmp_path, new_gateway, protocol):
     port = free_port()
@@ -190,6 +192,7 @@ def test_a_lost_session_brings_only_changed_values_and_a_lost_value_is_news_agai
             site.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("retain", ["keep", "drop"])
 def test_a_return_to_the_fetched_value_is_news_after_a_message_without_the_flag(new_site, retain):
     site = new_site("mosquitto", WithoutBridgeBit, protocol="3.1.1", retain=retain)
@@ -210,6 +213,7 @@ def test_a_return_to_the_fetched_value_is_news_after_a_message_without_the_flag(
     site.reconnect()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", ["mosquitto", "highway"])
 def test_a_retained_value_stays_old_after_readings_that_were_not_retained(new_site, make):
     site = new_site(make, protocol="3.1.1")
@@ -222,6 +226,7 @@ def test_a_retained_value_stays_old_after_readings_that_were_not_retained(new_si
     site.reconnect()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rounds", "is_empty"),
     [

@@ -27,6 +27,7 @@ async def miss_changes(gateway, centre, *entries, **settings):
     delete_everything(centre)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("centre", LAYOUTS, indirect=True)
 @pytest.mark.parametrize("has_ended", [False, True], ids=["session", "no session"])
 @pytest.mark.parametrize("entries", [[ALL], [PRESS, ALL]], ids=["one filter", "two filters"])
@@ -112,6 +113,7 @@ async def test_a_gateway_that_retains_nothing_gets_no_command_again(gateway, cen
     assert stored(gateway) == [b"old"] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("centre", LAYOUTS, indirect=True)
 @pytest.mark.parametrize("seed", seeds(2))
 @in_loop

@@ -59,6 +59,7 @@ def test_the_gateways_of_a_fleet_send_at_different_times(site):
     assert len(seconds) > 15
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate_limit", ["unlimited", "1MB/h"])
 @in_loop
 async def test_a_round_takes_three_bundles_after_a_connect_and_then_one(site, rate_limit):
@@ -72,6 +73,7 @@ async def test_a_round_takes_three_bundles_after_a_connect_and_then_one(site, ra
         assert (site.arrived(), len(site.link.writes)) == (list(range(50)), bundles)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic", ["a/now/door", "a/latest/$highway/alarms/cold", "a/latest/setpoint"])
 @in_loop
 async def test_an_urgent_message_takes_only_the_round_of_its_log_along(site, topic):
@@ -125,6 +127,7 @@ async def test_a_latest_value_waits_even_if_it_expires(site):
     assert (site.arrived(), thinned(site), losses(site.bridge)) == ([], 1, {"expired": 1})
 
 
+@pytest.mark.slow
 @in_loop
 async def test_a_backlog_keeps_the_last_value_of_each_interval_and_a_seek_fetches_the_rest(site):
     await site.start()

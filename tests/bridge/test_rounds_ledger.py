@@ -16,6 +16,8 @@ from tests.bridge.metered_site import INTERVAL_S, Site, read
 from tests.harness.depth import seeds
 from tests.storage.simulated_filesystem import Crash
 
+pytestmark = pytest.mark.slow
+
 STEPS = 120
 NAMES = ["all/x", "all/y", "latest/x", "latest/y", "latest/retained"]
 TOPICS = ["a/now/door", "b/now/door", *(f"{log}/{name}" for log in "abc" for name in NAMES)]
@@ -106,7 +108,6 @@ class Ledger:
         return thinned
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(8))
 @in_loop
 async def test_all_arrives_once_and_latest_ends_with_the_last_value(tmp_path, monkeypatch, seed):

@@ -21,6 +21,7 @@ async def alarms_after_a_connect(site):
     return sorted((topic.rpartition("/")[2], state) for topic, state, _ in alarms.elements())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("item", "keys"),
     [({}, {}), ({"max_age": "10s"}, {}), ({}, {"start": "latest"})],

@@ -9,6 +9,8 @@ from tests.harness.broker_process import wait_until
 from tests.harness.commands import highway
 from tests.harness.fake_broker import FakeBroker
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("protocol", ["3.1.1", 5])
 def test_the_command_of_the_health_problem_skips_the_bad_messages_and_keeps_them(new_gateway, protocol):

@@ -2,12 +2,16 @@
 
 import shutil
 
+import pytest
+
 from tests.bridge.conftest import Forwarding, restore_in_place, save, wait_until_subscribed
 from tests.bridge.messages import numbers, publish, retained, stored, subscriber
 from tests.harness.broker_process import free_port, wait_until
 from tests.harness.commands import highway
 from tests.harness.log_reader import log_range
 from tests.harness.raw_client5 import RawClient5
+
+pytestmark = pytest.mark.slow
 
 BOTH_WAYS = ['plant/# out 1 "" site7/', 'commands/# in 1 "" site7/']
 OWN = [(name, "7") for name in ("sequence", "hops", "offset", "timestamp", "gap", "gap-reason")]

@@ -7,7 +7,7 @@ from tests.bridge.messages import numbers
 from tests.bridge.third_party_site import Server, ThirdPartySite, read_distinct
 from tests.harness.broker_process import wait_until
 
-pytestmark = pytest.mark.timeout(600)  # a test may start RabbitMQ twice
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # a test may start RabbitMQ twice
 
 MOSQUITTO = ["mosquitto 5", "mosquitto 3.1.1"]
 NATS = ["nats-server 3.1.1"]

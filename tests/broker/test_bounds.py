@@ -93,6 +93,7 @@ def copies(harness: BrokerHarness, client_id: str, user: str, size: int) -> int:
 WAYS = (waiting_will, session_will, filters, aliases, unreleased, copies)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS, ids=lambda way: way.__name__)
 def test_one_user_gets_a_share_and_others_still_find_capacity(tmp_path: Path, way: Callable[..., int]) -> None:
     harness, size = broker(tmp_path), 120_000
@@ -104,6 +105,7 @@ def test_one_user_gets_a_share_and_others_still_find_capacity(tmp_path: Path, wa
     assert way(harness, "small", "rude", 1200) > 0 or way is waiting_will  # the usual size needs no capacity
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(4))
 def test_all_ways_together_stay_within_the_bound_and_leave_nothing(tmp_path: Path, seed: int) -> None:
     rng, harness = random.Random(seed), broker(tmp_path)
@@ -194,6 +196,7 @@ def cached_names(client: FakeClient5) -> int:
     return sum(map(len, caches))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(2))
 def test_the_caches_of_all_clients_have_one_bound(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(client_caches, "MAX_CACHED_BYTES", 100_000)
@@ -246,6 +249,7 @@ def test_the_list_of_devices_keeps_no_dropped_routes(tmp_path: Path, monkeypatch
     assert 0 < len(harness.broker.core.devices.just_noted) <= 11
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["bundle", "alias"])
 def test_nothing_is_expanded_while_storage_is_behind(tmp_path: Path, way: str) -> None:
     harness, name = broker(tmp_path), "t" * 60_000

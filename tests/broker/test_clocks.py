@@ -79,6 +79,7 @@ def scenario(request: pytest.FixtureRequest, tmp_path: Path) -> Scenario:
 with_corrected_dates = pytest.mark.parametrize("scenario", REDATED, ids=_name, indirect=True)
 
 
+@pytest.mark.slow
 def test_a_delay_uses_elapsed_time(scenario: Scenario) -> None:
     harness = scenario.harness
     harness.connect("s", clean=False).send(packets.subscribe(1, ("late/#", 0)))
@@ -99,6 +100,7 @@ def test_a_delay_uses_elapsed_time(scenario: Scenario) -> None:
     assert subscriber.payloads() == [b"after"]
 
 
+@pytest.mark.slow
 def test_delayed_messages_come_after_an_internal_error(scenario, monkeypatch, task_failures):
     harness = scenario.harness
     subscriber = harness.connect("s", clean=False)
@@ -114,6 +116,7 @@ def test_delayed_messages_come_after_an_internal_error(scenario, monkeypatch, ta
     assert subscriber.payloads() == [b"1"]
 
 
+@pytest.mark.slow
 def test_message_expiry_uses_elapsed_time(scenario: Scenario) -> None:
     harness = scenario.harness
     harness.connect5("s", clean_start=False, session_expiry_interval=3600).subscribe(("t/#", 1))
@@ -130,6 +133,7 @@ def test_message_expiry_uses_elapsed_time(scenario: Scenario) -> None:
     assert (message.payload, message.all("message_expiry_interval")) == (b"lives", [530])
 
 
+@pytest.mark.slow
 def test_session_expiry_uses_elapsed_time(scenario: Scenario) -> None:
     harness = scenario.harness
     harness.connect("s", clean=False).send(packets.subscribe(1, ("t", 1))).drop()
@@ -143,6 +147,7 @@ def test_session_expiry_uses_elapsed_time(scenario: Scenario) -> None:
     assert "s" not in harness.broker.sessions
 
 
+@pytest.mark.slow
 @with_corrected_dates
 def test_a_replay_of_the_last_hour_begins_an_hour_ago(scenario: Scenario) -> None:
     harness = scenario.harness
@@ -158,6 +163,7 @@ def test_a_replay_of_the_last_hour_begins_an_hour_ago(scenario: Scenario) -> Non
     assert scenario.read("$replay/1h/t") == [b"recent", b"new"]
 
 
+@pytest.mark.slow
 @with_corrected_dates
 def test_a_replay_from_a_time_starts_where_a_correct_clock_says(scenario: Scenario) -> None:
     harness = scenario.harness
@@ -243,6 +249,7 @@ def _weekend(harness: BrokerHarness) -> None:
     assert harness.storage.time.doubt
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [0, 1])
 @pytest.mark.parametrize("topic_filter", ["t/#", "$share/doors/t/#"])
 def test_in_doubt_no_client_gets_what_has_expired_by_the_older_age(

@@ -31,6 +31,7 @@ def find_garbage():
     gc.enable()
 
 
+@pytest.mark.slow
 def test_deleted_segments_and_reads_that_find_nothing_leave_no_cycles(tmp_path, find_garbage):
     harness = start(tmp_path)
     sleep(harness)

@@ -45,6 +45,7 @@ def with_will(harness, topic, *, clean=True):
     return harness.unsettled(packets.connect("sensor", clean=clean, will=(topic, b"gone", 1, False))).send(b"")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", ["", "$share/g/"])
 @pytest.mark.parametrize(("topic", "seconds"), [("slow/1", 10), ("each/1", 10), ("safe/1", 1), ("usual/1", 1)])
 def test_a_position_waits_for_the_interval_of_its_own_log(harness, share, topic, seconds):
@@ -100,6 +101,7 @@ def test_the_return_of_a_session_that_was_about_to_expire_does_not_wait(harness,
     assert seconds_until_synced(harness) == seconds
 
 
+@pytest.mark.slow
 def test_a_sensor_that_wakes_every_second_causes_no_further_syncs_even_after_urgent_ones(harness):
     def wake():
         sensor = with_will(harness, "slow/status", clean=False).send(packets.subscribe(1, ("commands", 1)))

@@ -4,12 +4,15 @@ import tempfile
 from collections import defaultdict
 from pathlib import Path
 
+import pytest
 from hypothesis import HealthCheck, given, settings, strategies as st
 
 from highway.storage import Durability
 from tests.broker.harness import HARNESSES, BrokerHarness, FakeClient
 from tests.harness import packets, packets5
 from tests.harness.depth import scaled
+
+pytestmark = pytest.mark.slow
 
 FAST, BALANCED, SAFE = Durability
 ENTRIES = ((b"+/fast/#", "fast", FAST), (b"+/safe/#", "safe", SAFE), (b"#", "other", BALANCED))

@@ -6,6 +6,7 @@ from hypothesis import given, strategies as st
 from highway.broker.small_mappings import NO_ITEMS, with_item, without
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 2), st.none() | st.integers())))
 def test_changes_give_the_items_of_a_dict_in_its_order(changes):
     mapping, expected = NO_ITEMS, {}

@@ -42,6 +42,7 @@ def answers(monkeypatch):
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("typed", "code", "fetched"),
     [("passwd Anna", 0, 2), ("generate Anna", 6, 2), ("generate Anna --replace", 0, 2), ("generate bel", 0, 1)],

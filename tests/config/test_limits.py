@@ -10,6 +10,7 @@ from highway.config.schema import LimitsSection
 SOURCES = Path(__file__).parents[2] / "highway"
 
 
+@pytest.mark.slow
 def test_limits_are_counted_by_their_keys_in_the_configuration():
     code = "".join(path.read_text("utf-8") for path in SOURCES.rglob("*.py"))
     assert set(re.findall(r'(?:\.limited\[|\blimit = )"(\w+)"', code)) <= set(LimitsSection.model_fields)

@@ -47,6 +47,7 @@ def test_the_error_for_an_open_listener_names_the_line_of_anonymous(tmp_path):
     assert "c.yaml:3:3)" in problem
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0"])
 def test_a_password_file_together_with_anonymous_is_reported(host, tmp_path):
     (tmp_path / "passwd").write_text(f"alice:{hash_password(b'x')}\n")

@@ -46,6 +46,7 @@ def test_an_erasure_changes_nothing_until_the_disk_is_back(harness, mount):
     assert harness.contents("a") == harness.contents("b") == {1: b"other"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keeps_directory", [False, True])
 def test_a_repair_gives_up_a_deleted_log_and_ends_the_refusal(harness, keeps_directory):
     harness.filesystem.unmount(directory_of_a(harness), is_link=not keeps_directory)

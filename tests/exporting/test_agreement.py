@@ -79,6 +79,7 @@ def site(tmp_path_factory):
         yield broker, truth
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("log", ENTRIES)
 def test_all_readers_agree_with_a_plain_computation(site, log, tmp_path, monkeypatch):
     broker, truth = site
@@ -111,6 +112,7 @@ def test_all_readers_agree_with_a_plain_computation(site, log, tmp_path, monkeyp
     assert exported == truth[log]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "statement",
     [

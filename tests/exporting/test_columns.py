@@ -21,11 +21,13 @@ def with_v(*values):
 MOSTLY_TEXT = with_v(7, 99, '"1189"', *['"error"'] * 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failed", ["nan", '"NaN"', '"-nan"', "ovf", '""', "08", '"08"'])
 def test_failed_and_padded_values_do_not_turn_numbers_into_text(failed):
     assert ask("select min(v), max(v) from readings", with_v(7, 99, 1189, *[failed] * 5)) == ([(7, 1189)], "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "statement",
     [
@@ -94,6 +96,7 @@ def test_numbers_that_may_be_sorted_as_text_stay_text_with_a_warning(statement):
     assert "--field v:float" in warnings
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "statement",
     [
@@ -109,6 +112,7 @@ def test_text_that_is_not_sorted_stays_text_without_a_warning(statement):
     assert ask(statement, MOSTLY_TEXT) == (ask(statement, MOSTLY_TEXT, fields=["v:text"])[0], "")
 
 
+@pytest.mark.slow
 def test_ids_lose_their_zeros_only_with_a_warning():
     ids, grouped = with_v('"007"', '"07"', '"0012"'), "select v, count(*) from readings {} group by all order by all"
     assert ask(grouped.format(""), ids)[0] == [("0012", 1), ("007", 1), ("07", 1)]
@@ -129,6 +133,7 @@ def test_a_renamed_column_has_its_values_and_its_warnings(renamed):
     )
 
 
+@pytest.mark.slow
 def test_selecting_text_works_also_among_numbers():
     assert ask("select v from readings limit 4", MOSTLY_TEXT) == ([("7",), ("99",), ("1189",), ("error",)], "")
     assert ask("select count(*) v from readings where readings.v = 'error' order by v", MOSTLY_TEXT)[0] == [(4,)]
@@ -145,6 +150,7 @@ def test_what_the_sample_has_missed_is_an_error_and_no_wrong_answer():
         ask("select avg(temp) from readings", ['{"Temp": 90}', '{"temp": 20}'], sampled=1)
 
 
+@pytest.mark.slow
 def test_fields_that_differ_in_case_are_told_apart():
     payloads = ['{"Temp": 90}', '{"temp": 20}']
     assert ask("select avg(temp) from readings", payloads)[0] == [(20,)]
@@ -157,6 +163,7 @@ def test_fields_that_differ_in_case_are_told_apart():
             ask(statement, payloads)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "statement",
     [
@@ -191,6 +198,7 @@ def test_each_log_has_its_own_path_for_a_name_and_differences_are_named():
         ask("select max(temp) from readings", logs | {described("t", "text"): ["{}"]})
 
 
+@pytest.mark.slow
 def test_a_senml_name_with_several_units_is_named():
     logs = {Description(readings="senml"): ['[{"n":"v","u":"%RH","v":20}]', '[{"n":"v","u":"lat","v":60}]']}
     assert ask("select v from readings", logs, sampled=1)[1].startswith("v mixes the units %RH and lat")
@@ -212,6 +220,7 @@ def test_fields_beyond_the_limit_are_named_and_can_be_asked_for(monkeypatch):
     assert ask("select reading from readings", payloads, fields=["reading=.:text"]) == ([tuple(payloads)], "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("statement", "is_taken"),
     [
@@ -251,6 +260,7 @@ def test_no_pattern_is_compiled_for_a_name_that_the_statement_lacks(monkeypatch)
     assert "unused" not in escaped
 
 
+@pytest.mark.slow
 def test_thousands_of_spellings_of_a_name_do_not_all_become_columns():
     spellings = ["".join(letters) for letters in product(*zip("TEMPERATURE", "temperature", strict=True))]
     payloads = [json.dumps({name: number for number, name in enumerate(spellings)})]
@@ -273,6 +283,7 @@ def test_a_part_with_many_cells_is_read_in_several_batches(monkeypatch):
     assert (rows, sizes) == ([(number, 1) for number in range(7)], [3, 3, 1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [499, 500, 20_000])
 def test_one_message_with_many_keys_crowds_out_no_frequent_field(keys):
     payloads = [json.dumps({f"k{number}": 0 for number in range(keys)}), *['{"temp": 2, "level": 3}'] * 2]

@@ -95,6 +95,7 @@ def test_a_waiting_message_is_retried_only_if_its_range_does_not_deliver_it(tmp_
     assert asyncio.run(run()) == retried
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(20))
 def test_each_topic_arrives_in_order_over_crashes_outages_and_changed_rules(tmp_path, seed):
     chance = random.Random(seed)

@@ -17,6 +17,7 @@ from tests.harness.depth import seeds
 OFFSETS = st.builds(lambda page, near: max(0, page * PAGE + near), st.integers(0, 3), st.integers(-3, 3))
 
 
+@pytest.mark.slow
 @given(st.sets(OFFSETS), OFFSETS, OFFSETS)
 def test_a_set_of_offsets_behaves_like_a_set_and_comes_back_from_its_stored_form(added, start, end):
     offsets, loaded = OffsetSet(), OffsetSet()

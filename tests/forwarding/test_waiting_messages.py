@@ -95,6 +95,7 @@ def test_a_seek_may_pass_a_dead_letter_which_stays(site):
     assert site.dead_letters() == {1}
 
 
+@pytest.mark.slow
 def test_a_dead_letter_that_no_filter_matches_stays_until_its_filter_returns(site):
     set_aside(site, "a/1", "a/2")
     site.restart(topics=site.filters("a/0", "a/2"))
@@ -108,6 +109,7 @@ def test_a_dead_letter_that_no_filter_matches_stays_until_its_filter_returns(sit
     assert (site.dead_letters(), site.target.taken[-1], site.forwarder.status()["lost"]) == (set(), 1, 0)
 
 
+@pytest.mark.slow
 def test_a_dead_letter_that_is_older_than_its_filter_stays(tmp_path, kind):
     with Site(tmp_path, kind, start="latest" if kind == "http" else "stored") as site:
         site.publish("a/0")

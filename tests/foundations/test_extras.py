@@ -62,6 +62,7 @@ def test_the_advice_has_the_requirements_of_the_package():
         assert declared[extra] == requirement.split()
 
 
+@pytest.mark.slow
 def test_no_text_advises_to_install_highway_by_name():
     patterns = ("*.md", "docs/*.md", "config/*.*", "highway/**/*.md", "highway/**/*.py", "examples/*/*.md")
     paths = [path for pattern in patterns for path in ROOT.glob(pattern)]

@@ -72,6 +72,7 @@ def test_the_structure_is_that_of_the_c_library():
     subprocess.run(["cc", "-U_TIME_BITS", "-fsyntax-only", "-xc", "-"], input=source, text=True, check=True)
 
 
+@pytest.mark.slow
 @linux_only
 @pytest.mark.skipif(platform.machine() not in CALLS, reason="the numbers of the system calls are unknown")
 @pytest.mark.parametrize(("action", "is_called"), [(0x8000_0000, False), (0x0005_0001, True)], ids=["kill", "EPERM"])

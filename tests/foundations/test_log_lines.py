@@ -199,6 +199,7 @@ def test_remembered_lines_keep_no_references_to_their_arguments(tell):
     assert [reference() for reference in kept] == [None, None]
 
 
+@pytest.mark.slow
 def test_clients_with_changing_names_can_not_fill_the_disk(tell):
     told = tell()
     for number in range(MAX_LINES + 5000):
@@ -217,6 +218,7 @@ def test_clients_with_changing_names_can_not_fill_the_disk(tell):
     assert told.lines[-1] == "WARNING highway.test: closed: fault client=c1"
 
 
+@pytest.mark.slow
 def test_a_stalled_reader_does_not_block_the_broker_and_dropped_lines_are_counted():
     reader, writer = os.pipe()
     with os.fdopen(writer, "w", encoding="utf-8") as stream, os.fdopen(reader, encoding="utf-8") as pipe:

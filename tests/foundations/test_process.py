@@ -51,6 +51,7 @@ print(before - resident_bytes() > 9 << 20)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc raises its limit for large blocks")
 @pytest.mark.parametrize("is_set", [True, False])
 def test_a_large_block_goes_back_to_the_system_even_after_a_larger_one(is_set):

@@ -25,12 +25,14 @@ def test_prefixes_have_the_two_bytes_by_which_the_engines_group_keys():
     assert others == {b"\0refused/", b"\0repair", b"\0block"}
 
 
+@pytest.mark.slow
 def test_every_module_takes_its_prefixes_from_the_table():
     modules = (ROOT / "highway").rglob("*.py")
     with_literals = [path for path in modules if LITERAL_PREFIX.search(path.read_text("utf-8"))]
     assert with_literals == [ROOT / "highway/foundations/stored_keys.py"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: str(path.parent.relative_to(RELEASES)))
 def test_the_table_has_every_key_that_a_release_stored(archive, tmp_path):
     unpack(archive, tmp_path)

@@ -100,6 +100,7 @@ def command_error(context, host, cafile):
 CLIENTS = pytest.mark.parametrize("error_of", [bridge_error, asyncio_bridge_error, command_error])
 
 
+@pytest.mark.slow
 @CLIENTS
 @pytest.mark.parametrize(
     ("host", "names", "expected"),
@@ -161,6 +162,7 @@ def test_no_list_of_ciphers_turns_off_certificates_or_encryption():
     assert not [one for one in found if one["auth"] == "auth-null" or one["symmetric"] is None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ciphers", "of_device", "connects"),
     [

@@ -7,11 +7,12 @@ import pytest
 from tests.harness.broker_process import wait_until
 from tests.history.edited_site import EditedSite, site  # noqa: F401
 
+pytestmark = pytest.mark.slow
+
 ROOMS = {"topic": "room/+", "log": "rooms", "time_field": "ts", "history": "10y"}
 RULE = {"only_changes": True, "fields": {"n": {"alarm": {"above": 5}}}}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("apply", [EditedSite.reload, EditedSite.restart])
 def test_an_edit_of_alarm_time_rewrites_no_history_and_keeps_the_open_alarm(site, apply):
     def open_alarms():

@@ -49,6 +49,7 @@ def comparable(value):
     return repr(value) if isinstance(value, bool) or value != value else value  # noqa: PLR0124  NaN
 
 
+@pytest.mark.slow
 def test_any_payloads_come_back_in_the_order_of_their_times():
     for seed in seeds(150):
         rng = random.Random(seed)

@@ -77,6 +77,7 @@ def test_an_hour_does_not_parse_the_day_before(work, topic):
     assert work["parsed"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic", ["hall/+", "#"])
 def test_a_wildcard_reads_old_messages_only_for_the_topics_that_need_them(work, topic):
     assert report(old_hall(), topic=topic) == {"hall/busy": DAYS - 1, "hall/idle": 7}

@@ -18,6 +18,8 @@ from tests.harness.depth import seeds
 from tests.history.answers import chart
 from tests.history.simulated_site import LOG, TIMED, Site
 
+pytestmark = pytest.mark.slow
+
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
 FIRST_MS = 1_735_689_600_000  # 2025-01-01

@@ -79,6 +79,7 @@ def test_only_a_drop_after_which_a_slow_counter_continues_is_a_dropout(values, t
     assert report(enumerate(values), "increase") == (total, resets)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("aggregate", ["increase", "consumption"])
 @pytest.mark.parametrize("low_hours", [range(23, 24), range(24, 25), range(22, 27), range(20, 70)], ids=str)
 def test_days_that_are_asked_for_one_by_one_add_up(aggregate, low_hours):
@@ -88,6 +89,7 @@ def test_days_that_are_asked_for_one_by_one_add_up(aggregate, low_hours):
     assert {resets for _, resets in days} == {0}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("first", "hourly", "low"),
     [
@@ -115,6 +117,7 @@ def test_the_last_change_decides_however_long_ago_it_was(aggregate, first, expec
     assert report([(0, first), *nightly], aggregate, (29 * DAY, 30 * DAY)) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("aggregate", ["increase", "consumption"])
 @pytest.mark.parametrize("first_hour", [0, 12])
 @pytest.mark.parametrize("look_back", ["100d", "84h", "4d"])
@@ -136,6 +139,7 @@ def test_a_zero_after_an_outage_is_no_start_of_an_increase():
     assert report(readings, "increase", (96, 120), look_back="7d") == (101, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("aggregate", ["increase", "consumption"])
 @pytest.mark.parametrize(
     "value_at",

@@ -16,6 +16,7 @@ LONG_LAB = LAB | {"history": "10y"}
 SCALED = {"fields": {"n": {"scale": 0.1}}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after", "warning"),
     [
@@ -84,6 +85,7 @@ def test_an_empty_log_leaves_no_readings_behind():
     assert not warnings_of([PLAIN], [LONG_LAB, PLAIN], StoredHistories(set()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["reload", "restart"])
 @pytest.mark.parametrize("between", [[PLAIN], [LAB, PLAIN]], ids=["one edit", "two edits"])
 def test_a_first_history_warns_of_the_readings_that_stay_in_another_log(site, how, between):

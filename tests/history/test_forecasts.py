@@ -46,6 +46,7 @@ def test_values_hold_on_request_and_never_beyond_now():
     assert means(24, 48, hold="true") == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("history", [None, "3650d"])
 @pytest.mark.parametrize("only_changes", [False, True])
 def test_each_day_of_a_forecast_for_a_week_is_found(tmp_path, history, only_changes):

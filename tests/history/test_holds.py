@@ -13,6 +13,8 @@ from tests.harness import commands
 from tests.harness.http import request
 from tests.history.edited_site import DAY_S, site  # noqa: F401  a fixture
 
+pytestmark = pytest.mark.slow
+
 ENTRY = {"topic": "room/+", "log": "rooms", "retention": "1h", "history": "10y"}
 TYPO = ENTRY | {"history": "1y"}
 
@@ -50,7 +52,6 @@ def test_a_hold_lasts_across_restarts_and_reloads(old):
     assert holds(old) == [text]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("how", ["reload", "restart"])
 def test_the_old_value_ends_a_hold_and_consent_applies_the_new_one(old, how):
     old.restart(TYPO)
@@ -91,7 +92,6 @@ def test_the_end_of_a_hold_is_a_change_even_if_nothing_is_deleted_yet(old, caplo
     assert "topics.rooms: the hold ends, and the lower limit applies (history: 3650d -> 733d)" in caplog.text
 
 
-@pytest.mark.slow
 def test_a_smaller_size_is_held(old):
     noise = random.Random(0).randbytes
     for first in 100, 200, 300:

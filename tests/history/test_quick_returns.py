@@ -62,6 +62,7 @@ def hours(story, place, monkeypatch, **query):
     return sum(point["value"] for series in asyncio.run(run())["series"] for point in series["points"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize(
     "will", [OFFLINE, {"online": False, "v": 0}, {"online": False, "ts": 1_700_000_000_000}, {"v": None}, "offline"]
@@ -97,6 +98,7 @@ def test_two_wills_stay_before_a_return_in_two_messages(place, monkeypatch):
     assert hours(story, place, monkeypatch, **{"from": "8h"}) == 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("place", "start_s"), list(product(["one run", "two blocks"], [-1, 1, 86_400, 86_402, 107_000]))
 )
@@ -133,6 +135,7 @@ def test_a_will_ends_a_value_that_was_stored_before_it(place, monkeypatch):
     assert hours(story, place, monkeypatch) == pytest.approx(600 / 3600)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize(("outage_s", "behind_s"), [(0, 630), (7200, 7500)])
 def test_backfill_does_not_undo_a_will(outage_s, behind_s, place, monkeypatch):

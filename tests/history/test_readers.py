@@ -33,6 +33,7 @@ def daily_use(broker):
     return [point["value"] for point in get(broker, "history", topic="meter/1", step="1d", aggregate="increase")]
 
 
+@pytest.mark.slow
 def test_readings_outlive_their_messages_their_key_and_their_entry(tmp_path):
     storage = {"reaper_interval": "100ms", "checkpoint_interval": "200ms"}
     with SiteBroker(tmp_path, topics=[KEPT], storage=storage) as broker:
@@ -156,6 +157,7 @@ def damage_block(site, topic):
     site.filesystem.overwrite(segment, bytes(data))
 
 
+@pytest.mark.slow
 @with_site
 async def test_a_damaged_block_is_loud_and_spares_the_others(site):
     await site.write_all()
@@ -232,6 +234,7 @@ async def test_a_range_by_offset_or_count_has_only_messages(site):
     assert query(copy_files(site, site.copy), TOTAL, "--from", "70")[0] == [(2, 111.5)]
 
 
+@pytest.mark.slow
 @with_site
 async def test_the_default_field_and_the_columns_are_found_without_messages(site):
     await site.write_all()
@@ -263,6 +266,7 @@ async def test_the_guides_statement_for_daily_use_gives_the_increase(site):
     assert [point["value"] for point in answer["series"][0]["points"]] == [12.2, 11.5]
 
 
+@pytest.mark.slow
 @with_site
 async def test_each_message_has_its_columns_in_a_span_that_retention_has_cut(site):
     for hour in range(24):  # the clock of this sensor stands still

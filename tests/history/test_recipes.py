@@ -4,11 +4,14 @@ import re
 import shlex
 
 import duckdb
+import pytest
 import yaml
 
 from tests.harness.access import SiteBroker
 from tests.harness.broker_process import ROOT
 from tests.harness.commands import highway
+
+pytestmark = pytest.mark.slow
 
 GUIDE = (ROOT / "docs" / "history.md").read_text()
 

@@ -67,6 +67,7 @@ def test_a_later_entry_makes_no_query_hold_whose_topics_it_never_gets(topic_filt
     assert [entry.topic for entry in entries_of(topic_filter, entries)] == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "asked", "meant"),
     [

@@ -19,6 +19,8 @@ from tests.history.answers import chart, copy_files, query
 from tests.history.simulated_site import DAY_S, LOG, Site
 from tests.history.small_spans import _small_spans  # noqa: F401  a fixture
 
+pytestmark = pytest.mark.slow
+
 BERLIN = ZoneInfo("Europe/Berlin")
 BEGIN_MS = 1_761_300_000_000  # two days before summer time ends
 # Each style of payloads has several ways to tell their times.
@@ -201,7 +203,6 @@ class Twins:
         await self.site.stop_writers()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("style", "seed"), CASES)
 def test_a_history_gives_the_answers_of_the_messages(style, seed, tmp_path):
     async def run():

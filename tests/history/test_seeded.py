@@ -19,6 +19,8 @@ from tests.history.simulated_site import DAY_S, HISTORY, LOG, Site, readings_in
 from tests.history.small_spans import _small_spans  # noqa: F401  a fixture
 from tests.storage.simulated_filesystem import Crash
 
+pytestmark = pytest.mark.slow
+
 SEEDS = seeds(6)
 DESCRIPTIONS = [
     Description(),

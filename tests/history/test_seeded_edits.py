@@ -12,6 +12,8 @@ from highway.errors import ReloadRefusedError
 from tests.harness.depth import seeds
 from tests.history.edited_site import site  # noqa: F401  a fixture
 
+pytestmark = pytest.mark.slow
+
 SEEDS = seeds(4)
 TOPICS = "room/lab", "room/hall"
 DAYS = {"10y": 3650, "1mo": 30, "120m": 0, None: 0}
@@ -121,7 +123,6 @@ def says(warnings, log, *phrases):
     return any(text.startswith(f"topics.{log}:") and phrase in text for text in warnings for phrase in phrases)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_reading_disappears_or_changes_its_time_without_a_warning(site, seed):  # noqa: F811
     run = Run(site, seed)

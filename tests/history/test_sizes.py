@@ -16,6 +16,8 @@ from highway.storage.settings import DAY_MS
 from tests.history.simulated_site import TIMED
 from tests.storage.harness import StorageHarness
 
+pytestmark = pytest.mark.slow
+
 
 def numbers(rng):
     values = {"temp": rng.gauss(21, 0.1), "hum": rng.gauss(48, 0.2), "pressure": rng.gauss(1010, 0.1), "battery": 3.1}

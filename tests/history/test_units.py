@@ -10,6 +10,8 @@ from tests.history.answers import chart, copy_files, query
 from tests.history.held_site import running_site
 from tests.history.simulated_site import LOG
 
+pytestmark = pytest.mark.slow
+
 MEAN = "select avg(temp) from readings"
 
 

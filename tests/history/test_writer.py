@@ -76,6 +76,7 @@ def problems(site):
     return [text for _, text in site.histories.problems()] + [one.text for one in losses.findings(site.broker.core)]
 
 
+@pytest.mark.slow
 @with_site()
 async def test_a_few_readings_wait_for_a_day_and_many_do_not(site):
     publish(site, 10)
@@ -157,6 +158,7 @@ async def test_one_restart_may_add_the_history_and_shorten_the_retention(site):
     assert await counts(site) == (200, 0)
 
 
+@pytest.mark.slow
 @with_site()
 async def test_the_writer_comes_before_a_size_limit_and_counts_what_that_takes_first(site):
     site.log_keys["retention_bytes"] = 20_000
@@ -263,6 +265,7 @@ def damage(site, share):
     site.filesystem.overwrite(segment.path, bytes(content))
 
 
+@pytest.mark.slow
 @with_site()
 async def test_damaged_blocks_are_written_again_while_the_log_has_their_messages(site):
     await fill_history(site)
@@ -338,6 +341,7 @@ async def test_a_history_outlives_its_key_and_goes_on_when_that_returns(site):
     assert (await counts(site), site.state["lost"]) == ((13, 0), 5)
 
 
+@pytest.mark.slow
 @with_site(history_bytes="1MiB", settings=replace(SMALL, memory_budget=1 << 26))
 async def test_the_size_limit_of_a_history_is_kept_and_reported(site):
     for _ in range(4):
@@ -350,6 +354,7 @@ async def test_the_size_limit_of_a_history_is_kept_and_reported(site):
     assert sum(await counts(site)) == 200
 
 
+@pytest.mark.slow
 @with_site()
 async def test_a_mark_stays_small_however_many_spans_the_log_has(site):
     for _ in range(100):

@@ -75,6 +75,7 @@ def test_a_denial_that_looks_like_a_typing_mistake_is_imported(tmp_path):
     assert {rule.topic: rule.as_written for rule in loaded if rule.deny} == {"lamps/*/off": True, "lamps/key": None}
 
 
+@pytest.mark.slow
 def test_users_log_in_as_before_and_have_the_permissions_of_their_roles_and_groups(tmp_path):
     clients = [
         {"username": "anna", **PASSWORD, "roles": [{"rolename": "hall"}]},

@@ -70,6 +70,7 @@ def test_anonymous_clients_may_use_no_topic(imported):
     assert {rule["anonymous"] for rule in auth["acl"]} == {False}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "expected"),
     [

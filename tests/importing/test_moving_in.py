@@ -18,7 +18,7 @@ from tests.harness.raw_client5 import RawClient5
 from tests.harness.timing import PATIENCE_S
 from tests.importing.installation import Installation, needs_broker
 
-pytestmark = needs_broker
+pytestmark = [pytest.mark.slow, needs_broker]
 
 RULES = "user office\ntopic #\npattern read commands/%u\npattern read commands/all\n"
 
@@ -31,7 +31,6 @@ def until_end(client):
     return found
 
 
-@pytest.mark.slow
 def test_a_site_with_users_rules_a_bridge_retained_messages_and_offline_sessions(tmp_path):
     central = Mosquitto(tmp_path, "site7/#")
     bridge = f'connection Central\naddress 127.0.0.1:{central.port}\ntopic plant/# out 1 "" site7/'
@@ -76,7 +75,6 @@ def test_a_site_with_users_rules_a_bridge_retained_messages_and_offline_sessions
     assert central.received == [("site7/plant/press", name.encode()) for name in (*sensors, "end")]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(3))
 def test_each_session_gets_what_a_restarted_mosquitto_gives_it(seed, tmp_path):
     site = Installation(tmp_path, "allow_anonymous true\nmax_queued_messages 25")
@@ -141,7 +139,6 @@ def test_unfinished_exchanges_of_qos_2_go_on_with_their_packet_ids(tmp_path):
     assert received.payload == b"received"
 
 
-@pytest.mark.slow
 def test_properties_options_and_unusual_queued_messages_are_kept(tmp_path):
     site = Installation(tmp_path, "allow_anonymous true\nqueue_qos0_messages true")
     lasting = {"clean_start": False, "session_expiry_interval": 3600}
@@ -166,7 +163,6 @@ def test_properties_options_and_unusual_queued_messages_are_kept(tmp_path):
     assert 800 < found[3].all("message_expiry_interval")[0] <= 1000
 
 
-@pytest.mark.slow
 def test_a_bridge_forwards_its_queue_and_not_those_of_others(tmp_path):
     central = Mosquitto(tmp_path, "a/#")
     bridge = f"connection up\naddress 127.0.0.1:{central.port}\nnotifications false\ntopic a/# out 1"
@@ -189,7 +185,6 @@ def test_a_bridge_forwards_its_queue_and_not_those_of_others(tmp_path):
     assert sorted(topic for topic, _ in central.received) == ["a/1", "a/2", "a/3", "a/new"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("lines", "admitted"),
     [
@@ -223,7 +218,6 @@ def test_both_brokers_admit_the_same_clients_over_tls(lines, admitted, tmp_path)
             assert [admits(proofs) for proofs in ("certificate", "password", "certificate and password")] == admitted
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("more", ["", "capath /etc/ssl/certs"])
 def test_devices_that_know_only_the_root_get_the_chain_also_after_a_renewal(tmp_path, more):
     root = Authority(tmp_path / "root")
@@ -248,7 +242,6 @@ def test_devices_that_know_only_the_root_get_the_chain_also_after_a_renewal(tmp_
         renew()
 
 
-@pytest.mark.slow
 def test_paho_connects_with_mqtt_5_after_an_import(tmp_path):
     site = Installation(tmp_path)
     with site.mosquitto():
@@ -271,7 +264,6 @@ def test_commands_without_options_find_the_imported_data(tmp_path, monkeypatch):
     assert (find_data_dir(Source()) / "LAST_RUN").is_file()
 
 
-@pytest.mark.slow
 def test_queues_on_dollar_topics_go_to_the_log(tmp_path):
     central = Mosquitto(tmp_path, "a/#")
     bridge = f"connection up\naddress 127.0.0.1:{central.port}\nnotifications false\ntopic # out 1 $own/ a/"

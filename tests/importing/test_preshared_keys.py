@@ -10,6 +10,8 @@ from highway.importing.mosquitto.lines import Report
 from highway.importing.mosquitto.translation import admits_everyone
 from tests.harness.preshared_keys import KEYS, write_keys
 
+pytestmark = pytest.mark.slow
+
 SITE = """psk_file keys
 allow_anonymous true
 listener 8883 0.0.0.0

@@ -7,10 +7,11 @@ import pytest
 from tests.importing.comparison import compare
 from tests.importing.installation import needs_broker
 
+pytestmark = pytest.mark.slow
+
 SEEDS = (1, 10)  # with dynamic security and with an ACL file; both have a chain of two bridges
 
 
-@pytest.mark.slow
 @needs_broker
 def test_every_difference_is_one_that_the_import_has_printed(tmp_path_factory):
     folders = [tmp_path_factory.mktemp("site") for _ in SEEDS]

@@ -65,6 +65,7 @@ def site(tmp_path):
     return site
 
 
+@pytest.mark.slow
 def test_a_session_gets_its_queue_and_the_files_are_only_read(site):
     before = site.files()
     assert site.run_import() == (1, 1, 1, 2)

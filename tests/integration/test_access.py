@@ -9,8 +9,6 @@ from tests.harness.broker_process import BrokerProcess
 from tests.harness.commands import highway
 from tests.harness.raw_client import RawClient
 
-pytestmark = pytest.mark.smoke
-
 ACL = [
     {"allow": ["publish", "subscribe", "replay", "fetch"], "client": "ops", "topic": "#"},
     {"allow": "subscribe", "topic": "weather/+/me"},

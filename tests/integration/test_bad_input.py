@@ -169,7 +169,6 @@ def test_a_data_directory_that_can_not_be_created_is_refused(tmp_path: Path) -> 
     assert "Traceback" not in "\n".join(broker.stderr)
 
 
-@pytest.mark.smoke  # CI runs only `make test` as an ordinary user
 @pytest.mark.skipif(os.geteuid() == 0, reason="root writes where the mode forbids it")
 def test_a_directory_without_write_permission_is_refused(tmp_path: Path) -> None:
     tmp_path.joinpath("data").mkdir(mode=0o500)

@@ -1,12 +1,8 @@
 """State that survives a kill of the broker. `tests/crash` tests kills in full traffic."""
 
-import pytest
-
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.publisher import publish_all
-
-pytestmark = pytest.mark.smoke
 
 
 def test_a_qos_2_exchange_across_kills_delivers_its_message_once(own_broker: BrokerProcess) -> None:

@@ -251,7 +251,6 @@ CASES = {
 }
 
 
-@pytest.mark.smoke
 def test_every_serve_line_has_a_case():
     pages = [page.relative_to(ROOT).as_posix() for page in PAGES]
     counts = {page: len(lines) for page in pages if (lines := lines_of(page))}

@@ -7,8 +7,6 @@ import pytest
 from highway.jetstream import state_copy
 from highway.jetstream.errors import UnavailableError
 
-pytestmark = pytest.mark.smoke
-
 
 @pytest.mark.parametrize("renews", [False, True])
 def test_a_deleted_packet_id_does_not_return_at_a_node_that_reads_its_message_late(nodes, monkeypatch, renews):

@@ -20,6 +20,7 @@ from tests.mqtt.streams import received
 ids = st.lists(st.integers(1, 65_535), min_size=1, max_size=300)
 
 
+@pytest.mark.slow
 @given(ids)
 def test_a_batch_is_encoded_like_its_separate_packets(numbers):
     wire = [number.to_bytes(2, "big") for number in numbers]
@@ -32,6 +33,7 @@ def test_an_empty_batch_is_encoded_as_nothing():
     assert ack_bytes([]) == b""
 
 
+@pytest.mark.slow
 @given(ids, st.binary(max_size=9))
 def test_a_run_of_acknowledgements_ends_at_the_next_other_packet(numbers, rest):
     for head in (acks.PUBACK, b"\x62\2"):

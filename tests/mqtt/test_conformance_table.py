@@ -4,6 +4,8 @@ import json
 import re
 from pathlib import Path
 
+import pytest
+
 import highway
 
 SOURCE = Path(highway.__file__).parent
@@ -48,6 +50,7 @@ def statement_ids() -> set[tuple[str, str]]:
     return {(statement, version) for version in VERSIONS for statement in listed[version]}
 
 
+@pytest.mark.slow
 def test_the_table_and_the_code_agree():
     table = {(file, one, version) for one, mark, files, _ in rows() for file in files for version in versions(mark)}
     code = claims_of_the_code()

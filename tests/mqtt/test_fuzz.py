@@ -9,6 +9,8 @@ from highway.mqtt.packets import decode_packet
 from tests.mqtt.connections import flat, streams
 from tests.mqtt.streams import mutate, received
 
+pytestmark = pytest.mark.slow
+
 
 def outcome(data: bytes, size: int | None = None) -> tuple[list[object], MqttError | None]:
     protocol = ServerProtocol(max_packet_bytes=100_000, topic_alias_maximum=3)
@@ -57,7 +59,6 @@ def test_mutated_streams_are_handled(stream, rng):
     check(mutate(b"".join(stream), rng))
 
 
-@pytest.mark.slow
 def test_every_single_changed_byte_of_a_short_stream_is_handled():
     streams_by_version = [
         bytes.fromhex("100d00044d5154540402003c000161 3206000161000178 820600020001 6101 40020001"),

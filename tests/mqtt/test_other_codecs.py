@@ -2,6 +2,7 @@
 
 import asyncio
 
+import pytest
 from amqtt.adapters import BufferReader
 from amqtt.mqtt.connack import ConnackPacket as TheirConnack
 from amqtt.mqtt.connect import ConnectPacket as TheirConnect, ConnectPayload, ConnectVariableHeader
@@ -32,6 +33,8 @@ from highway.mqtt import (
 )
 from highway.mqtt.packets import decode_packet
 from tests.mqtt.strategies import names, packet_ids, payloads, topic_filters, topic_names
+
+pytestmark = pytest.mark.slow
 
 
 def amqtt_packet(kind, data: bytes):

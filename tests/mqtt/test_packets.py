@@ -5,6 +5,8 @@ from highway.errors import MalformedPacketError, MqttError
 from highway.mqtt.packets import decode_packet
 from tests.mqtt.strategies import connects, packets, versions
 
+pytestmark = pytest.mark.slow
+
 
 @given(versions.flatmap(lambda version: st.tuples(st.just(version), packets(version))))
 def test_every_packet_can_be_encoded_and_decoded(drawn):

@@ -30,6 +30,7 @@ def connected(version: int = 4, **options) -> ServerProtocol:
     return protocol
 
 
+@pytest.mark.slow
 @given(streams(), st.data())
 def test_any_split_of_a_valid_stream_gives_the_same_events(stream, data):
     joined = b"".join(stream)
@@ -53,6 +54,7 @@ def test_any_split_of_a_valid_stream_gives_the_same_events(stream, data):
     assert bytewise.error is None
 
 
+@pytest.mark.slow
 @given(streams(), st.data())
 def test_ordinary_messages_have_the_same_contents_as_columns(stream, data):
     joined = b"".join(stream)
@@ -116,6 +118,7 @@ def test_the_cost_of_an_incomplete_packet_is_linear_in_its_size(version):
     assert large < 24 * small  # for 8 times the bytes; quadratic costs would be 64 times as high
 
 
+@pytest.mark.slow
 def test_the_cost_of_a_large_subscribe_in_small_pieces_is_linear():
     def seconds(count: int) -> float:
         packet = SubscribePacket(1, [Subscription(b"a/%d" % number) for number in range(count)]).encode(4)

@@ -21,6 +21,7 @@ def events_of(data: bytes, version: int = 4, known: tuple[bytes, ...] = (), **op
     return received(protocol, data, {topic: topic for topic in known}), protocol
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_known", [False, True])
 @given(topic_names, messages, st.integers(0, 2), message_blocks(5), st.sampled_from([4, 5]), st.booleans())
 def test_messages_can_be_encoded_and_decoded(is_known, topic_name, batch, qos, raw, version, retain):
@@ -195,6 +196,7 @@ def test_a_packet_has_at_most_1000_user_properties(count: int) -> None:
     assert getattr(protocol.error, "reason_code", None) == (None if count == 1000 else 0x97)
 
 
+@pytest.mark.slow
 @given(
     st.sampled_from([b"t", b"t" * 100, b"t" * 255, b"t" * 256]),
     sizes,

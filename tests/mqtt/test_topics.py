@@ -95,6 +95,7 @@ def test_a_filter_with_too_many_levels_is_malformed():
         validate_topic_filter(b"+/" * MAX_LEVELS + b"+")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topic_filter", "name", "expected"),
     [
@@ -122,6 +123,7 @@ def test_matching_follows_the_specification(topic_filter, name, expected):
     assert matches(topic_filter.encode(), name.encode()) is expected
 
 
+@pytest.mark.slow
 @given(small_filters(), small_names)
 def test_matching_agrees_with_another_implementation(topic_filter, name):
     assert matches(topic_filter.encode(), name.encode()) == topic_matches_sub(topic_filter, name)
@@ -144,6 +146,7 @@ def intersect(left, right):
     return intersection(left.encode(), right.encode()) is not None
 
 
+@pytest.mark.slow
 @given(small_filters(), small_filters())
 def test_two_filters_intersect_if_a_name_matches_both(left, right):
     found = any(
@@ -185,6 +188,7 @@ def test_intersections_are_found(left, right, expected):
     assert intersect(left, right) is expected
 
 
+@pytest.mark.slow
 @given(small_filters(), small_names)
 def test_a_filter_intersects_a_name_if_it_matches_it(topic_filter, name):
     assert intersect(topic_filter, name) == matches(topic_filter.encode(), name.encode())
@@ -211,6 +215,7 @@ def test_filters_with_wildcards_are_recognised():
     assert not has_wildcard(b"a/b")
 
 
+@pytest.mark.slow
 @given(small_filters(), small_filters(), small_names)
 def test_the_intersection_of_two_filters_matches_what_both_match(left, right, name):
     shared = intersection(left.encode(), right.encode())
@@ -218,6 +223,7 @@ def test_the_intersection_of_two_filters_matches_what_both_match(left, right, na
     assert both == (shared is not None and matches(shared, name.encode()))
 
 
+@pytest.mark.slow
 @given(small_filters(), small_filters(), small_names)
 def test_a_filter_covers_another_if_it_matches_all_its_names(wide, narrow, name):
     if levels_cover(wide.encode().split(b"/"), narrow.encode().split(b"/")) and matches(narrow.encode(), name.encode()):

@@ -37,6 +37,7 @@ def test_variable_byte_integers_of_each_length_are_encoded(value, encoded):
     assert reader(bytes.fromhex(encoded)).varint() == value
 
 
+@pytest.mark.slow
 @given(st.integers(0, MAX_REMAINING_LENGTH))
 def test_variable_byte_integers_can_be_encoded_and_decoded(value):
     encoded = encode_varint(value)
@@ -63,11 +64,13 @@ def test_too_large_integers_can_not_be_encoded():
         encode_binary(bytes(65_536))
 
 
+@pytest.mark.slow
 @given(st.text(st.characters(exclude_characters="\0", exclude_categories=("Cs",)), max_size=50))
 def test_strings_can_be_encoded_and_decoded(text):
     assert reader(encode_string(text)).string() == text
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=50))
 def test_binary_data_can_be_encoded_and_decoded(data):
     source = reader(encode_binary(data) + b"rest")

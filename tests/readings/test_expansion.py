@@ -199,6 +199,7 @@ def decoded(description, content, field):
     return [value for part in parts for value in decoder.decode(part).values[0]], decoder.take_faults()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("description", "content", "field", "count"),
     [

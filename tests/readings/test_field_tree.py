@@ -24,6 +24,7 @@ def random_content(rng, depth=3):
     return rng.choice([None, "text", rng.randint(0, 999), rng.randint(0, 999)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(4))
 def test_each_field_has_the_values_of_a_single_lookup(seed):
     rng = random.Random(seed)

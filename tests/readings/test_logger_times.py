@@ -19,6 +19,7 @@ def assert_read_as(text, pattern, expected):
     assert to_time_ms(text, pattern) == expected.timestamp() * 1000, text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("separator", " ,;\tT_-/.:")
 @pytest.mark.parametrize("codes", ["%H%M", "%H%M%S"])
 def test_every_minute_of_a_day_is_read_with_and_without_leading_zeros(codes, separator):
@@ -70,6 +71,7 @@ def offsets_in_hours(name):
     return {month.utcoffset() / timedelta(hours=1) for month in months}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["Europe", "Europe/Atlantis", "__init__/a", "a/" * 2000 + "a"], ids=lambda name: name[:15]
 )

@@ -7,8 +7,6 @@ from tests.releases.listing import documented, offered
 from tests.releases.recorded import LISTING, lines_of
 from tests.releases.removals import unannounced
 
-pytestmark = pytest.mark.smoke
-
 GUIDE = ROOT / "docs" / "upgrading.md"
 RELEASED = [
     "command highway log",

@@ -82,12 +82,7 @@ def check_duplicates(broker, publisher):
     assert replayed(broker, "a/numbered", 4) == [b"1", b"3", b"2", b"4"]
 
 
-def in_short_part_if_oldest(archive):
-    """The data of the first release passes every migration."""
-    return pytest.param(archive, marks=[pytest.mark.smoke] * (archive.parent.name == FIRST_RELEASE))
-
-
-@pytest.mark.parametrize("archive", list(map(in_short_part_if_oldest, ARCHIVES)), ids=name_of)
+@pytest.mark.parametrize("archive", ARCHIVES, ids=name_of)
 def test_what_a_release_stored_opens_whole(archive, tmp_path):
     release, receivers = archive.parent.name, Receivers(tmp_path / "central")
     with opened(archive, tmp_path) as nats, ExitStack() as stack:

@@ -91,6 +91,7 @@ def test_a_reload_disconnects_the_clients_of_an_authority_that_is_no_longer_trus
             client.ping()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", VERSIONS)
 @pytest.mark.parametrize("what", ["certificate", "issuer", "list", "nothing"])
 def test_a_resumed_session_is_checked_again_exactly_when_a_date_has_passed(tmp_path, root, monkeypatch, what, version):

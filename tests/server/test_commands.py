@@ -11,7 +11,7 @@ from tests.harness.broker_process import ROOT
 from tests.harness.certificates import Authority
 from tests.harness.timing import PATIENCE_S
 
-pytestmark = pytest.mark.usefixtures("broker")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("broker")]
 
 
 def highway(*words: object) -> subprocess.CompletedProcess[str]:
@@ -38,7 +38,6 @@ def test_a_broker_with_an_unknown_certificate_is_rejected(ports: dict[str, int],
     assert f"the certificate of 127.0.0.1:{ports['secure']} is invalid: " in got.stderr
 
 
-@pytest.mark.slow
 def test_wrong_connection_options_are_reported_at_once(ports: dict[str, int], authority: Authority) -> None:
     trust = ["--cafile", authority.cafile]
     for words, text in {

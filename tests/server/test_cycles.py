@@ -25,6 +25,8 @@ from tests.harness.raw_client5 import RawClient5
 from tests.harness.staff import http_with_staff, token_of
 from tests.harness.web_socket import WebSocket, frame
 
+pytestmark = pytest.mark.slow
+
 BRIDGE_KINDS = ("local", "secure", "web", "webs")
 KINDS = (*BRIDGE_KINDS, "proxied")
 PROXY_HEADER = b"PROXY TCP4 192.0.2.1 192.0.2.2 4000 1883\r\n"
@@ -418,7 +420,6 @@ CLIENT_LOADS = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("load", CLIENT_LOADS)
 def test_clients_leave_no_cycles(site, load):
     load(site)
@@ -426,7 +427,6 @@ def test_clients_leave_no_cycles(site, load):
     assert not cycles, " ".join(cycles)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("load", [http_requests, reset_http_requests, reloads, plugins, bridges, sinks])
 def test_operations_leave_only_cycles_of_libraries(site, load):
     load(site)
@@ -434,7 +434,6 @@ def test_operations_leave_only_cycles_of_libraries(site, load):
     assert not any(name.startswith("highway.") for name in cycles), " ".join(cycles)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("load", [idle_bridges, sending_bridges, connecting_bridges, failing_sinks])
 def test_reset_connections_of_forwarders_leave_only_cycles_of_libraries(tmp_path, authority, trusting, load):
     """Each load has its own broker, because removing a bridge or a sink leaves cycles, once."""

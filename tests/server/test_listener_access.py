@@ -24,6 +24,7 @@ def granted(client, *topics):
     return [topic for topic in topics if client.subscribe((topic, 1)) == [1]]
 
 
+@pytest.mark.slow
 def test_each_listener_has_its_own_users_and_rules(tmp_path, users):
     partners = add_users(tmp_path / "partners", "admin")
     listeners = {"local": ANONYMOUS, "outside": {}, "partner": {"auth": {"password_file": "partners"}}}

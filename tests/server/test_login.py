@@ -52,6 +52,7 @@ def refused(port: int, connect: bytes) -> bytes:
         return body
 
 
+@pytest.mark.slow
 def test_a_correct_password_is_accepted(broker: BrokerProcess) -> None:
     for name, password in USERS.items():
         with broker.client(f"right-{name}", username=name, password=password) as client:
@@ -281,6 +282,7 @@ def test_wrong_passwords_of_one_address_delay_no_user_of_another(hashes: Hashes)
     assert max(hashes.run(attack, logins)) <= 4
 
 
+@pytest.mark.slow
 def test_devices_can_log_in_from_the_address_of_an_attacker(hashes: Hashes) -> None:
     attack = [(f"user-{number}", b"wrong") for number in range(500)] + [("nobody", b"wrong")] * 500
     logins = [(ATTACKER, f"user-{number}") for number in range(500, 510)]

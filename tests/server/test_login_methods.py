@@ -4,12 +4,16 @@ import inspect
 import ssl
 from contextlib import ExitStack
 
+import pytest
+
 from highway import Broker
 from highway.server.access import login_methods
 from highway.server.access.login_methods import LoginMethod, RefusingMethod
 from highway.server.access.token_logins import TokenLogins
 from tests.harness.access import SiteBroker, add_users, ask_users, return_code
 from tests.harness.issuer import Issuer
+
+pytestmark = pytest.mark.slow
 
 
 def accepting_methods():

@@ -58,6 +58,7 @@ def lines(path: Path) -> list[str]:
 # Third parties'.
 
 
+@pytest.mark.slow
 def test_an_authentication_plugin_decides_about_logins(tmp_path: Path) -> None:
     with broker_with(tmp_path, {PASSWORD_PLUGIN: {"word": "sesame"}}) as broker:
         assert code(broker.port, "a", username="u", password=b"sesame") == 0

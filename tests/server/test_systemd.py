@@ -17,6 +17,8 @@ from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.timing import PATIENCE_S
 
+pytestmark = pytest.mark.slow
+
 WATCHDOG_S = 0.8
 
 

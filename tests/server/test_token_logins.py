@@ -85,6 +85,7 @@ def start(tmp_path, issuer, monkeypatch):
         yield start
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("username", ["token", "jwt-bert", None])
 def test_the_token_gives_the_user_whatever_name_the_client_sends(start, issuer, username):
     with RawClient5.connected(start().port, "page", username=username, password=issuer.token("anna")) as page:
@@ -158,6 +159,7 @@ def test_topic_plugins_see_the_user_of_the_token(start, issuer, tmp_path):
         assert page.subscribe(("jwt-anna/a", 1), ("token/a", 1)) == [1, NOT_AUTHORIZED]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("more", [{}, {"plugins": PLUGIN}, {"password_file": "passwd"}], ids="".join)
 def test_an_invalid_token_never_becomes_an_anonymous_login(start, issuer, tmp_path, more):
     (tmp_path / "passwd").touch(0o600)
@@ -181,6 +183,7 @@ def test_a_listener_can_decline_tokens(start, issuer, caplog):
     assert site.code(issuer.token()) == 0
 
 
+@pytest.mark.slow
 def test_certificates_work_beside_tokens(start, issuer, authority):
     tls = {"certfile": str(authority.server("tokens").both), "cafile": str(authority.cafile)}
     site = start(listeners={"either": {"tls": tls}, "only": {"tls": tls | {"login": "certificate"}}})
@@ -247,6 +250,7 @@ def test_connections_and_keys_survive_a_reload_during_an_outage(start, issuer, t
     assert site.code(issuer.token()) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change", ["issuer", "audience", "audience_claim", "prefix", "user_claim", "removal", "listener", "password"]
 )
@@ -271,6 +275,7 @@ def test_a_reload_turns_tokens_on(start, issuer):
     assert site.code(issuer.token()) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["reload", "new key"])
 def test_a_fetch_ends_only_the_connections_of_a_withdrawn_key(start, issuer, cause):
     kept, new = Key("kept"), Key("new")

@@ -47,6 +47,7 @@ def verdict(token, checker=None):
     return refusal.detail
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["RS256", "RS512", "PS256", "ES256", "ES384", "ES512", "EdDSA"])
 def test_a_valid_token_gives_its_user_claims_and_expiry(algorithm):
     key, content = Key("first", algorithm), claims(roles=["admin"])
@@ -178,6 +179,7 @@ def test_tokens_and_keys_need_no_key_id():
     assert "not among" in verdict(Key("foreign").sign(CLAIMS, kid=None), checker)
 
 
+@pytest.mark.slow
 def test_deeply_nested_values_are_refused():
     for depth in (*range(850, 1000), 5000):
         assert isinstance(verdict(KEY.sign(b'{"iss":' + b"[" * depth + b"]" * depth + b"}")), str)
@@ -266,6 +268,7 @@ def mutated_members(chance, members, more_names=()):
     return members
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(4))
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_no_mutated_token_is_admitted(algorithm, seed):

@@ -13,6 +13,8 @@ from tests.harness.timing import PATIENCE_S
 from tests.sinks.conftest import secret_file
 from tests.sinks.servers import WebServer
 
+pytestmark = pytest.mark.slow
+
 COLUMNS = {"n": {"type": "integer"}}
 
 
@@ -34,7 +36,6 @@ def test_rows_have_their_place_columns_and_payload(new_sink, web, tmp_path):
     assert (headers["Authorization"], headers["Content-Type"]) == ("Bearer s3cret", "application/json")
 
 
-@pytest.mark.slow
 def test_messages_wait_through_errors_redirects_and_a_kill(new_sink, web):
     is_asked, is_killed = threading.Event(), threading.Event()
 
@@ -61,7 +62,6 @@ def test_messages_wait_through_errors_redirects_and_a_kill(new_sink, web):
     assert {request.path for request in web.requests} == {"/in"}
 
 
-@pytest.mark.slow
 def test_only_the_refused_messages_become_dead_letters_and_the_order_stays(new_sink, web):
     refused = {3: 400, 5: 422}
 
@@ -80,7 +80,6 @@ def test_only_the_refused_messages_become_dead_letters_and_the_order_stays(new_s
     assert [row["n"] for row in rows_of(web)][-2:] == [3, 5]
 
 
-@pytest.mark.slow
 def test_a_topic_keeps_its_order_when_it_moves_between_logs_during_a_backlog(new_sink, web):
     sink = new_sink(http={"url": web.url}, columns=COLUMNS)
     sink.command("pause", "up")
@@ -123,7 +122,6 @@ def test_retry_after_is_seconds_or_a_date(value, seconds):
     assert retry_after_s({"Retry-After": value, "Date": "Fri, 18 Dec 2026 05:00:00 GMT"}) == seconds
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("target", ["http", "influxdb"])
 def test_a_private_authority_needs_its_cafile(new_sink, tmp_path, target):
     authority = Authority(tmp_path)

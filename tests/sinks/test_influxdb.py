@@ -21,6 +21,8 @@ from tests.harness.databases import Influxdb
 from tests.harness.timing import PATIENCE_S
 from tests.sinks.conftest import Sinking
 
+pytestmark = pytest.mark.slow
+
 COLUMNS = {
     "speed": {"type": "float"},
     "gear": {"type": "integer"},

@@ -24,6 +24,7 @@ def service(url):
     return services.Service(1, url, PATIENCE_S * 1000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("url", "mode"),
     [

@@ -49,6 +49,7 @@ def wait_for_mark(sink):
     wait_until(lambda: {"plant": end} in marks().values(), every=0.05)
 
 
+@pytest.mark.slow
 def test_500_silent_sensors_are_one_or_two_mails(new_sink, mail, notify):
     broker = {"topics": [{"topic": "plant/#", "log": "plant", "silent_after": "1s"}]}
     sink = new_sink(broker, topics=["$highway/alarms/#"], notify=notify(mail.url, pause="4s"))
@@ -62,7 +63,6 @@ def test_500_silent_sensors_are_one_or_two_mails(new_sink, mail, notify):
     assert sum(int(one["Subject"].split()[0]) if "alarms" in one["Subject"] else 1 for one in mail.mails) == 500
 
 
-@pytest.mark.smoke
 def test_a_warm_freezer_is_one_mail(new_sink, mail, notify):
     fields = {"temp": {"unit": "°C", "alarm": {"above": -15}}}
     broker = {"topics": [{"topic": "plant/#", "log": "plant", "fields": fields}]}
@@ -73,6 +73,7 @@ def test_a_warm_freezer_is_one_mail(new_sink, mail, notify):
     assert text.startswith("plant/box: temp is -8 °C, above the limit of -15 °C (")
 
 
+@pytest.mark.slow
 def test_a_long_subject_ends_after_a_word(new_sink, mail, notify):
     sink = new_sink(notify=notify(mail.url))
     sink.publish("plant/a", b"overheated " * 30)
@@ -80,6 +81,7 @@ def test_a_long_subject_ends_after_a_word(new_sink, mail, notify):
     assert mail.mails[0]["Subject"].endswith(" overheated…")
 
 
+@pytest.mark.slow
 def test_a_new_sink_sends_old_messages_only_after_a_seek(new_sink, web, mail, notify):
     sink = new_sink(http={"url": web.url})
     sink.publish("plant/a", b"old")
@@ -95,6 +97,7 @@ def test_a_new_sink_sends_old_messages_only_after_a_seek(new_sink, web, mail, no
     assert mail.texts() == ["plant/a: new", "2 messages\n\nplant/a: old\nplant/a: new"]
 
 
+@pytest.mark.slow
 def test_a_dead_url_misses_nothing_and_the_others_get_nothing_twice(new_sink, web, mail, notify):
     web.answer = lambda request: (500 if "wrong" in request.path else 200, {})
     sink = new_sink(notify=notify("# the pager", f"json://{web.address}/wrong-secret", "", mail.url))
@@ -120,6 +123,7 @@ def test_a_dead_url_misses_nothing_and_the_others_get_nothing_twice(new_sink, we
     assert mail.texts() == ["plant/a: 1", "plant/a: 2", "plant/a: 3"]
 
 
+@pytest.mark.slow
 def test_a_message_that_comes_during_an_attempt_is_sent_next_also_after_a_kill(new_sink, web, mail, notify):
     gates = [threading.Event(), threading.Event()]
 
@@ -144,6 +148,7 @@ def test_a_message_that_comes_during_an_attempt_is_sent_next_also_after_a_kill(n
     assert texts_of(web) == ["plant/a: 1", "plant/a: 2"]
 
 
+@pytest.mark.slow
 def test_a_trial_names_each_target_and_its_result(tmp_path, web, mail, notify):
     sinks = {
         "phone": {"topics": ["#"], "notify": notify(mail.url, "nothing://secret")},
@@ -165,6 +170,7 @@ def test_a_trial_names_each_target_and_its_result(tmp_path, web, mail, notify):
     assert (trial("files")[0], trial("other")[0]) == (2, 3)
 
 
+@pytest.mark.slow
 def test_recipients_that_missed_a_notification_learn_of_it_once_they_are_reached(new_sink, web, mail, notify):
     def received(topic):
         return [body["message"] for body in (json.loads(one.body) for one in web.taken) if body["topic"] == topic]

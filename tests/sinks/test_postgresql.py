@@ -16,6 +16,8 @@ from tests.harness.databases import Pgbouncer, Postgresql
 from tests.harness.timing import PATIENCE_S
 from tests.sinks.conftest import Sinking
 
+pytestmark = pytest.mark.slow
+
 COLUMNS = {"speed": {"type": "float"}, "gear": {"type": "integer"}}
 TABLE = "time timestamptz, topic text, log text, log_offset bigint, speed real, gear bigint"
 

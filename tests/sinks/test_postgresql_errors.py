@@ -15,6 +15,8 @@ from highway.sinks.sink import RefusedError, TargetError
 from highway.sinks.written_offsets import PositionChange
 from tests.harness.databases import Postgresql
 
+pytestmark = pytest.mark.slow
+
 ALL_WAIT, TOPIC_WAITS, DEAD_LETTER = SendFailure.UNAVAILABLE, SendFailure.CORRECTABLE, SendFailure.UNFIT
 ALTER = "ALTER TABLE readings"
 FULL_SEQUENCE = "CREATE SEQUENCE ids MAXVALUE 2; PERFORM setval('ids', 2)"

@@ -17,6 +17,8 @@ from tests.harness.databases import Pgbouncer, Postgresql
 from tests.harness.timing import PATIENCE_S
 from tests.sinks.restarting import Restarting
 
+pytestmark = pytest.mark.slow
+
 ALTER = "ALTER TABLE readings"
 COLUMNS = "id serial, time timestamptz, topic text, log text, log_offset bigint, v text"
 CHECK = f"{ALTER} ADD CHECK (v <> 'bad')"

@@ -96,6 +96,7 @@ def test_a_ca_file_without_required_tls_gets_a_warning():
     assert "sslmode=verify-full" in translate_url(f"{URL}?sslrootcert=/ca.pem").warning
 
 
+@pytest.mark.slow
 def test_the_usual_parameters_of_libpq_work(sink_to, database):
     query = "sslmode=require&connect_timeout=600&keepalives=1&keepalives_idle=30&channel_binding=prefer&sslsni=1"
     query += "&gssencmode=disable&target_session_attrs=read-write&options=-c%20work_mem%3D8MB&client_encoding=UTF8"
@@ -105,12 +106,14 @@ def test_the_usual_parameters_of_libpq_work(sink_to, database):
     assert database.query(sessions) == [(True,)]
 
 
+@pytest.mark.slow
 def test_connect_timeout_ends_the_wait_for_a_silent_server(sink_to):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"postgresql://highway@127.0.0.1:{silent.getsockname()[1]}/plant?connect_timeout=1"
         assert first_error(sink_to(url)) == "PostgreSQL: no answer"
 
 
+@pytest.mark.slow
 def test_the_system_cas_verify_the_server(sink_to, database, authority, tmp_path, monkeypatch):
     url = f"{database.url}?sslrootcert=system"
     monkeypatch.setenv("SSL_CERT_FILE", str(Authority(tmp_path / "other").cafile))
@@ -154,6 +157,7 @@ def test_channel_binding_uses_the_default_ca_file(has_variable, tmp_path, monkey
     assert translate_url(f"{URL}?sslmode=require&channel_binding=require").dsn == f"{URL}?sslmode=verify-ca"
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("system_cas")
 def test_channel_binding_logs_in_only_at_a_verified_server(database, authority, tmp_path, monkeypatch):
     url = f"{database.url}?sslmode=require&channel_binding=require"
@@ -166,6 +170,7 @@ def test_channel_binding_logs_in_only_at_a_verified_server(database, authority, 
     assert port_reached(f"{url}&sslrootcert={authority.cafile}") == database.port
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("system_cas")
 def test_channel_binding_works_through_a_pooler(database):
     tls = [f"client_tls_{name}_file = {database.directory}/server.pem" for name in ("cert", "key")]
@@ -190,6 +195,7 @@ def silent_port():
         yield silent.getsockname()[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "rest",
     [
@@ -202,6 +208,7 @@ def test_connect_timeout_applies_to_each_host(rest, database, silent_port):
     assert port_reached(url) == database.port
 
 
+@pytest.mark.slow
 def test_failover_skips_a_read_only_host_and_keeps_the_password_of_pgpass(database, silent_port, tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     secret_file(tmp_path / ".pgpass", f"127.0.0.1:{silent_port}:*:highway:secret")
@@ -216,6 +223,7 @@ def test_an_ipv6_host_keeps_its_port_in_any_position():
     assert failover_dsns("postgresql://[::1]:1,b:2/c?user=d")[1:] == ["postgresql://b:2,%3A%3A1:1/c?user=d"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "rest",
     [
@@ -245,6 +253,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 def test_a_closed_home_directory_counts_as_empty(database, authority, tmp_path):
     home = tmp_path / "home"
     home.mkdir(0o000)
@@ -258,6 +267,7 @@ def test_a_closed_home_directory_counts_as_empty(database, authority, tmp_path):
     assert others == ["True", "True", "True", "False", str(home)]
 
 
+@pytest.mark.slow
 def test_the_ca_in_a_readable_home_directory_is_used(database, authority, tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     (tmp_path / ".postgresql").mkdir()
@@ -265,6 +275,7 @@ def test_the_ca_in_a_readable_home_directory_is_used(database, authority, tmp_pa
     assert port_reached(f"{database.url}?sslmode=verify-full") == database.port
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rest", ["?work_mem=hunter2", "?options=-c%20work_mem%3Dhunter2", "&sslpassword=hunter2"])
 def test_a_secret_that_the_server_quotes_is_hidden(rest, sink_to, database):
     sink = sink_to(database.url + rest)
@@ -278,6 +289,7 @@ def test_a_password_that_is_read_as_a_port_is_not_quoted():
         port_reached("postgresql://highway:hunter2/x@db.example/plant")
 
 
+@pytest.mark.slow
 def test_the_privileges_of_the_guide_suffice_and_messages_wait_under_row_level_security(sink_to, database):
     guide = (ROOT / "docs" / "sinks.md").read_text()
     statements = re.search(r"CREATE TABLE highway_positions[^`]*", guide)[0].replace("TO highway", "TO writer")

@@ -112,6 +112,7 @@ STILL_WARM = "Still open: cold/1: temp has been above the limit of 5."
 NORMAL = "cold/1: temp is back to normal at 1."
 
 
+@pytest.mark.slow
 def test_reminders_come_until_an_acknowledgement_and_again_for_the_next_alarm(site):
     site.notify(remind="1h")
     assert site.told(50) == []
@@ -131,6 +132,7 @@ def test_reminders_come_until_an_acknowledgement_and_again_for_the_next_alarm(si
     assert [site.told(), site.told(61)] == [[NORMAL], []]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_battery", [True, False])
 def test_reminders_keep_their_interval_over_short_runs(site, has_battery):
     site.notify(remind="1h")
@@ -176,6 +178,7 @@ def test_a_new_sink_reminds_of_older_alarms_and_only_of_urgent_ones_if_it_is_tol
     assert site.told() == [NORMAL.replace("cold", "freezer")]
 
 
+@pytest.mark.slow
 def test_an_alarm_that_is_open_when_its_mute_ends_is_sent_once_also_if_the_broker_was_down(site):
     site.notify()
     site.temp("cold/1", 9)
@@ -219,6 +222,7 @@ def test_a_field_that_keeps_changing_is_a_few_notifications_an_hour_and_holds_ba
     assert "cold/2: temp is 9" in site.told()[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_killed", [False, True])
 @pytest.mark.parametrize(("last", "text"), [(9, WARM), (1, NORMAL)])
 def test_a_change_that_was_held_back_is_sent_in_the_end(site, last, text, is_killed):
@@ -253,6 +257,7 @@ def test_hours_of_flapping_delay_neither_a_new_alarm_nor_its_all_clear_beyond_on
     assert site.told() + site.told(20) == [NORMAL]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("cleared", "named_open", "named_cleared"), [(59, 1, 20), (1, 20, 1)])
 def test_an_all_clear_first_names_what_is_still_open(site, cleared, named_open, named_cleared):
     site.notify()
@@ -342,6 +347,7 @@ def test_a_person_always_knows_what_is_open(site, seed):
                 assert one in acknowledged or now_ms - told_ms[one] <= 90 * MINUTE_MS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "text"),
     [

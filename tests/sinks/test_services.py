@@ -52,6 +52,7 @@ def posted(web, url, *texts):
     return json.loads(web.taken[-1].body)
 
 
+@pytest.mark.slow
 def test_a_mail_is_plain_text_with_its_first_line_as_the_subject():
     with MailServer() as server:
         send(server.url, f"{MARKUP} °C\n\nmore")
@@ -160,6 +161,7 @@ def new_home():
 REDIRECTED = ["ntfy://{}/hush", "json://{}/hush", "json://{}/hush?method=put", "json://{}/hush?method=get"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("url", REDIRECTED)
 @pytest.mark.parametrize("status", [301, 302, 303])
 def test_a_redirect_that_drops_the_text_is_a_failure_that_names_the_new_address(web, new_home, url, status):
@@ -170,6 +172,7 @@ def test_a_redirect_that_drops_the_text_is_a_failure_that_names_the_new_address(
     assert (len(web.requests), new_home.requests) == (1, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("url", REDIRECTED)
 @pytest.mark.parametrize("status", [307, 308])
 def test_a_redirect_that_keeps_the_text_is_followed(web, new_home, url, status):

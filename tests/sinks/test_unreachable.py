@@ -4,8 +4,9 @@ import pytest
 
 from tests.harness.broker_process import free_port
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 @pytest.mark.parametrize(
     ("kind", "url", "settings"),
     [

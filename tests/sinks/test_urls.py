@@ -38,6 +38,7 @@ def texts_at(web, path):
     return [json.loads(request.body)["message"] for request in web.taken if request.path == path]
 
 
+@pytest.mark.slow
 def test_each_url_gets_each_sentence_once_and_a_dead_one_the_newest(tmp_path, web):
     web.answer = lambda request: (503 if request.path == "/dead" else 200, {})
 

@@ -153,6 +153,7 @@ def test_a_broker_with_a_new_name_continues_at_its_own_positions(harness):
     assert table.payloads == [b"1", b"2"]
 
 
+@pytest.mark.slow
 def test_the_mark_of_an_idle_log_outlasts_its_generation(tmp_path, monkeypatch):
     monkeypatch.setattr(generations, "MAX_GENERATIONS", 4)
     harness = Restarting(tmp_path, ((b"a", "a", 0), (b"#", "b", 0)))

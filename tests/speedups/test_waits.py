@@ -18,6 +18,8 @@ from tests.harness import packets
 from tests.speedups.source import FUNCTIONS, ROOT, compiled_sources, last_name, waits_in
 from tests.speedups.waits import SCENARIOS, Site
 
+pytestmark = pytest.mark.slow
+
 
 class Probe(BaseException):
     """Its traceback shows where a coroutine waits. A compiled one has no frame to look at."""
@@ -65,7 +67,6 @@ def lines_of(wait):
     return range(wait.lineno, last + 1)
 
 
-@pytest.mark.slow
 def test_each_wait_of_a_compiled_module_has_a_scenario(tmp_path):
     reached = {name: lines_that_wait(scenario, tmp_path / name) for name, scenario in SCENARIOS.items()}
     lines = set().union(*reached.values())

@@ -254,6 +254,7 @@ def test_a_backup_completes_while_the_broker_is_busy(used):
     check(source, used)
 
 
+@pytest.mark.slow
 def test_a_backup_fails_if_every_checkpoint_disappears_before_it_is_copied(used, monkeypatch):
     monkeypatch.setattr(backup, "_PASSES", 5)
     source = used.copy_after_kill()

@@ -165,6 +165,7 @@ def test_many_small_files_are_copied_in_steps():
     assert STEP_BYTES // 2 < max(steps) <= STEP_BYTES + SMALL_BYTES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["", "fuse"])
 def test_a_backup_ends_even_if_each_sync_takes_as_long_as_two_checkpoints(kind, monkeypatch):
     monkeypatch.setattr(backup, "_PASSES", 3)

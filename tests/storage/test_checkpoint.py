@@ -185,6 +185,7 @@ def test_the_last_records_of_a_quiet_log_go_to_a_segment_after_a_few_checkpoints
     assert harness.contents("quiet") == {0: b"x"}
 
 
+@pytest.mark.slow
 def test_journal_files_are_recycled_so_that_their_number_stays_small():
     harness = StorageHarness()
     harness.open([LogSettings("a", Durability.BALANCED)])
@@ -207,6 +208,7 @@ def test_the_clean_flag_is_removed_before_the_first_append():
     assert not CheckpointSlots(harness.filesystem.crash(Crash.NOTHING), DIRECTORY).load()[0].clean
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("choose", [max, min], ids=["newest", "older"])
 def test_one_damaged_checkpoint_loses_nothing_at_any_moment_after_a_clean_stop(choose):
     harness = StorageHarness()

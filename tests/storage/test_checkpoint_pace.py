@@ -7,6 +7,8 @@ import pytest
 from tests.broker.harness import SMALL, BrokerHarness
 from tests.harness import packets
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("interval_s", "bytes_per_s", "apart_s"),

@@ -350,6 +350,7 @@ def test_a_log_that_is_no_longer_compacted_keeps_its_records():
     assert found(harness) == sent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failure", [Failure.ENOSPC, Failure.EIO])
 def test_a_disk_error_at_any_operation_loses_no_records(failure):
     for number in range(1, 40, 3):

@@ -195,6 +195,7 @@ def test_a_damaged_byte_loses_at_most_its_frame_and_is_reported(samples):
         )
 
 
+@pytest.mark.slow
 def test_the_samples_contain_every_kind_of_byte(samples):
     for sample in samples:
         missing = {name for name, found in sample.map.places.items() if not found}

@@ -42,6 +42,7 @@ def test_a_crash_at_any_operation_keeps_every_promise(seed):
     assert count > STATES // len(SEEDS) // 2, "too few crashes were tested"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_crash_keeps_every_promise_if_writes_overlap_syncs(seed):
     count = 0
@@ -77,6 +78,7 @@ def test_a_crash_during_recovery_does_not_affect_the_next_recovery(seed):
     assert count > 10
 
 
+@pytest.mark.slow
 def test_a_power_cut_during_the_start_after_a_kill_leaves_a_checkpoint():
     harness = StorageHarness()
     harness.open(LOGS)

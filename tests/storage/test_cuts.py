@@ -12,6 +12,8 @@ from tests.harness.depth import seeds
 from tests.storage.harness import SMALL
 from tests.storage.small_logs import SAFE, opened, reap
 
+pytestmark = pytest.mark.slow
+
 HISTORY = "_history-a"
 UNIT = 10_000  # bytes of one message; all sizes below are in this unit
 

@@ -51,6 +51,7 @@ def test_a_short_retention_waits_for_the_broker_too():
     assert harness.contents("a") == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_full", [False, True])
 def test_the_puts_of_the_broker_are_durable_before_the_deletion(is_full):
     harness = opened(LIMITED)
@@ -94,6 +95,7 @@ def test_retention_frees_a_disk_that_has_no_space_for_the_puts():
     assert harness.reopen().meta.get(b"kept") == bytes(100_000)
 
 
+@pytest.mark.slow
 def test_nothing_is_deleted_if_the_broker_proceeds_after_the_close():
     harness = opened(LIMITED)
     fill(harness)
@@ -180,6 +182,7 @@ def test_max_bytes_spares_histories_up_to_three_quarters(sizes, fixed, lost):
     assert choose_segments({name: [1] * size for name, size in sizes.items()}, 100, fixed) == lost
 
 
+@pytest.mark.slow
 def test_max_bytes_spares_a_history_whose_entry_is_gone():
     harness = opened(LONG, replace(LONG, name="_history-b"), settings=replace(SMALL, max_bytes=20_000))
     fill(harness, "_history-b", count=120)

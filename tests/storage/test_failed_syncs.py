@@ -82,6 +82,7 @@ def test_the_poison_file_exists_before_the_failure_is_reported():
     assert seen == [(DiskFailedError, True)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kinds", [{"fdatasync"}, {"fsync"}, {"sync_dir"}])
 def test_every_kind_of_failed_sync_leaves_the_poison_file(kinds):
     for nth in range(1, 12):

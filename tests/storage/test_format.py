@@ -66,6 +66,7 @@ def decode_frame(data: bytes, salt: int) -> tuple[FrameHeader, bytes]:
 # The segment header.
 
 
+@pytest.mark.slow
 @given(
     st.builds(
         SegmentHeader,
@@ -136,6 +137,7 @@ def test_a_base_offset_above_the_maximum_is_refused():
 # Frames.
 
 
+@pytest.mark.slow
 @given(
     st.binary(min_size=14, max_size=2000),
     st.sampled_from([CODEC_NONE, CODEC_ZSTD]),
@@ -340,6 +342,7 @@ def test_an_empty_frame_can_not_be_written(data):
         frame(data)
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=120), st.integers(0, 60))
 def test_arbitrary_bytes_raise_only_corruption_errors(noise, at):
     good = frame()

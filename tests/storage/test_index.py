@@ -39,6 +39,7 @@ def build(drawn) -> tuple[SparseIndex, list[tuple[FrameHeader, int]]]:
     return index, added
 
 
+@pytest.mark.slow
 @given(frames, st.integers(-1, 5000))
 def test_an_offset_is_located_in_the_entry_of_its_frame(drawn, offset):
     index, added = build(drawn)
@@ -50,6 +51,7 @@ def test_an_offset_is_located_in_the_entry_of_its_frame(drawn, offset):
         assert index.locate_position(holding[0]) == entry
 
 
+@pytest.mark.slow
 @given(frames, st.integers(900, 2000))
 def test_a_time_is_located_in_the_entry_of_the_first_frame_that_reaches_it(drawn, timestamp_ms):
     index, added = build(drawn)
@@ -62,6 +64,7 @@ def test_a_time_is_located_in_the_entry_of_the_first_frame_that_reaches_it(drawn
         assert entry == len(index)
 
 
+@pytest.mark.slow
 @given(frames)
 def test_entries_cover_all_frames_and_are_small(drawn):
     index, added = build(drawn)
@@ -77,6 +80,7 @@ def test_entries_cover_all_frames_and_are_small(drawn):
     assert list(index._max_ms) == sorted(index._max_ms)
 
 
+@pytest.mark.slow
 @given(frames)
 def test_an_index_can_be_encoded_and_decoded(drawn):
     index, _ = build(drawn)
@@ -93,6 +97,7 @@ def test_frames_can_be_added_to_an_index_that_was_read_back():
     assert restored.records == 16
 
 
+@pytest.mark.slow
 @given(frames)
 def test_the_topics_of_a_frame_are_added_to_its_entry(drawn):
     index, added = build(drawn)

@@ -224,6 +224,7 @@ def log_of(harness, frames=12, **settings):
     return log
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("frames", [12, 40])
 def test_a_clean_stop_seals_only_a_long_segment(frames):
     """Then the next start finds its index."""
@@ -383,6 +384,7 @@ def test_reading_behind_the_last_frame_of_a_topic_needs_no_disk():
     assert results[1].base_offset == 36, "records in memory are not filtered by topic"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 400], ids=["one by one", "together"])
 @pytest.mark.parametrize("is_killed", [False, True], ids=["written", "recovered"])
 def test_a_damaged_byte_loses_at_most_1000_records(count, is_killed):

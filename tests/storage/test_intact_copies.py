@@ -33,6 +33,7 @@ ways = pytest.mark.parametrize("how", ["flipped", "cut", "zeros", "missing"])
 places = pytest.mark.parametrize("place", [0, 1, -1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("log", [LOG, ONE_SEGMENT])
 @pytest.mark.parametrize("number", [0, 11, COUNT - 1])
 def test_segments_supply_what_the_journal_has_lost(log, number):
@@ -44,6 +45,7 @@ def test_segments_supply_what_the_journal_has_lost(log, number):
     assert_whole(harness)
 
 
+@pytest.mark.slow
 @ways
 @places
 def test_the_journal_supplies_what_a_segment_has_lost(how, place):
@@ -55,6 +57,7 @@ def test_the_journal_supplies_what_a_segment_has_lost(how, place):
     assert_whole(harness)
 
 
+@pytest.mark.slow
 def test_a_repair_writes_nothing_off_that_the_journal_has():
     harness = filled()
     assert harness.checkpoint()
@@ -100,6 +103,7 @@ def test_a_torn_block_takes_no_older_records(log):
     assert_whole(harness, {**SENT, COUNT: bytes(300)})
 
 
+@pytest.mark.slow
 @ways
 @places
 def test_a_segment_from_a_backup_closes_its_gap(how, place):
@@ -163,6 +167,7 @@ def test_a_start_deletes_no_segment_of_another_directory_and_no_file_of_the_oper
     assert harness.filesystem.content(path.with_name("copy.log")) == data
 
 
+@pytest.mark.slow
 @ways
 @places
 def test_the_scrub_and_a_backup_report_damage_anywhere(how, place):
@@ -177,6 +182,7 @@ def test_the_scrub_and_a_backup_report_damage_anywhere(how, place):
     assert reported == SENT.keys() - harness.contents("a").keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [None, 0, 100, 4096, 20_000, 20_480, 20_540])
 @pytest.mark.parametrize("end", [StorageHarness.kill, StorageHarness.power_cut])
 def test_a_shortened_journal_is_reported_and_its_offsets_are_not_used_again(end, size):

@@ -25,6 +25,7 @@ def assert_reported(harness, used):
     assert_whole(harness, {**found, gap.to_offset: b"new"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["payload", "header", "zeros", "zeros over many frames"])
 def test_damage_to_the_last_frame_is_reported_and_its_offsets_are_not_used_again(how):
     harness = filled(ONLY_JOURNAL)
@@ -49,6 +50,7 @@ def test_on_corruption_refuse_notices_damage_to_the_last_frame():
         harness.reopen()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", [StorageHarness.kill, StorageHarness.power_cut])
 @pytest.mark.parametrize("frames", [1, 4])
 @pytest.mark.parametrize("files", [1, 2, "all"])

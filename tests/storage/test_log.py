@@ -91,6 +91,7 @@ def test_an_acknowledgement_costs_the_same_while_thousands_of_appends_wait_for_t
     assert min(seconds_each() for _ in range(3)) < 10 * before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("durability", [Durability.FAST, Durability.BALANCED])
 def test_no_offset_above_the_durable_reservation_is_visible(durability):
     harness = one(durability)
@@ -137,6 +138,7 @@ def test_a_safe_log_reserves_no_offsets():
     assert harness.log("a").gaps == []
 
 
+@pytest.mark.slow
 def test_a_log_without_appends_leaves_no_offsets_unused():
     harness = one(Durability.FAST)
     for _ in range(3):

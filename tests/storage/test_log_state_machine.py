@@ -3,6 +3,7 @@
 import random
 from unittest.mock import patch
 
+import pytest
 from hypothesis import HealthCheck, settings, strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
@@ -13,6 +14,8 @@ from highway.storage.maintenance import compaction, segment_rewriter
 from tests.harness.depth import scaled
 from tests.storage.harness import StorageHarness
 from tests.storage.simulated_filesystem import Crash
+
+pytestmark = pytest.mark.slow
 
 LOGS = [
     LogSettings("fast", Durability.FAST, segment_bytes=800, flush_bytes=300, retention_bytes=3000),

@@ -13,6 +13,8 @@ from tests.storage import crash_workload, faulty_workload
 from tests.storage.harness import DIRECTORY, StorageHarness
 from tests.storage.simulated_filesystem import Failure, SimulatedFileSystem
 
+pytestmark = pytest.mark.slow
+
 NAMES = [f"log-{number}" for number in range(100)]
 SETTINGS = StorageSettings(journal_file_bytes=64 * KIB, checkpoint_bytes=64 * MIB)
 
@@ -30,7 +32,6 @@ def harness():
     return harness
 
 
-@pytest.mark.slow
 def test_records_that_recovery_shows_survive_a_power_cut(harness):
     harness.reopen()
     shown = {name: harness.contents(name) for name in NAMES}
@@ -60,7 +61,6 @@ def syncs_of(harness, action):
     return [op.kind for op in done if op.kind == "syncfs" or ("sync" in op.kind and "logs" in op.path.parts)]
 
 
-@pytest.mark.slow
 def test_a_close_syncs_all_new_segments_together():
     harness = harness_with_records_in_memory()
     assert syncs_of(harness, harness.close) == ["syncfs"]
@@ -70,7 +70,6 @@ def test_a_close_syncs_all_new_segments_together():
     assert [harness.contents(name) for name in NAMES] == [{0: bytes(300)}] * len(NAMES)
 
 
-@pytest.mark.slow
 def test_a_close_leaves_the_records_of_too_many_quiet_logs_in_the_journal(monkeypatch):
     monkeypatch.setattr(checkpointer, "_EMPTIED_AT_CLOSE", 50)
     harness = harness_with_records_in_memory()
@@ -89,7 +88,6 @@ def test_a_close_leaves_the_records_of_too_many_quiet_logs_in_the_journal(monkey
         harness.close()
 
 
-@pytest.mark.slow
 def test_a_checkpoint_syncs_segments_in_groups(monkeypatch):
     monkeypatch.setattr(checkpointer, "_MANY", 0)
     monkeypatch.setattr(checkpointer, "_SYNCED_TOGETHER", 30)
@@ -110,7 +108,6 @@ def test_segments_are_synced_separately_if_the_file_system_does_not_report_error
     assert [harness.contents(name) for name in NAMES] == [{0: bytes(300)}] * len(NAMES)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("after", [StorageHarness.kill, StorageHarness.power_cut])
 def test_a_failed_shared_sync_loses_nothing(after):
     harness = harness_with_records_in_memory(bytes(checkpointer._QUIET_BYTES))
@@ -149,7 +146,6 @@ def always_crowded(monkeypatch):
     monkeypatch.setattr(SimulatedFileSystem, "is_crowded", lambda *_: True)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("syncs", ["always_shared", "always_crowded"])
 def test_a_crash_keeps_every_promise_with_many_logs(syncs, request):
     request.getfixturevalue(syncs)
@@ -161,7 +157,6 @@ def test_a_crash_keeps_every_promise_with_many_logs(syncs, request):
     assert count > crash_workload.STATES // 8
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("syncs", ["always_shared", "always_crowded"])
 def test_every_failed_disk_operation_keeps_every_promise_with_many_logs(syncs, request):
     request.getfixturevalue(syncs)

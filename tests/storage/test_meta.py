@@ -53,6 +53,7 @@ def test_a_prefix_of_any_length_finds_its_keys():
             assert dict(meta.items(prefix)) == {k: v for k, v in values.items() if k.startswith(prefix)}
 
 
+@pytest.mark.slow
 def test_the_cost_of_listing_a_few_keys_does_not_depend_on_the_others():
     meta = Meta({b"o/%d" % number: b"" for number in range(200_000)} | {b"s/a": b"b"})
     began = time.thread_time()
@@ -84,6 +85,7 @@ def test_the_compressed_keys_of_sessions_behave_like_a_dict(seed, monkeypatch):
         assert sorted(copy) == sorted(values.items())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("were_stored", [False, True])
 def test_the_keys_of_a_session_take_a_fraction_of_their_size(monkeypatch, were_stored):
     monkeypatch.setattr("highway.storage.checkpoint.packed_values._PAGES", 50)  # as full as with 100,000 sessions

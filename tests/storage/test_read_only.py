@@ -42,6 +42,7 @@ def everything(harness):
     return {path: bytes(node.cached) for path, node in harness.filesystem._names.items() if node is not None}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", ["close", "kill", "power cut"])
 def test_stored_records_are_served_and_new_ones_refused(stop):
     harness, before = stored(stop)

@@ -61,6 +61,7 @@ def content(harness, path):
 # Unclean stops.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", list(Crash))
 def test_a_power_cut_loses_no_synced_records(mode):
     harness = fill_two_logs()
@@ -245,6 +246,7 @@ def test_a_segment_shorter_than_its_durable_length_is_reported_with_the_lost_off
     assert base >= 24
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["empty", "zeros", "zero tail", "gone"])
 @pytest.mark.parametrize("which", ["last segment", "index", "snapshot", "journal", "one checkpoint"])
 @pytest.mark.parametrize("stop", ["kill", "close"])

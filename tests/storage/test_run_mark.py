@@ -70,6 +70,7 @@ def test_a_power_cut_may_take_messages(mode, is_killed_first):
     assert doubts(harness) == [True]
 
 
+@pytest.mark.slow
 def test_a_kill_during_the_start_after_a_power_cut_hides_no_loss():
     harness = running(BALANCED)
     harness.power_cut(Crash.EVERYTHING)
@@ -95,6 +96,7 @@ def test_neighbouring_gaps_of_a_kill_and_a_power_cut_stay_apart():
     assert doubts(harness) == [False, True]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("before", "after", "expected"), [(FAST, BALANCED, True), (BALANCED, FAST, False)])
 def test_the_durability_before_the_kill_decides(before, after, expected):
     harness = running(before)
@@ -137,6 +139,7 @@ def test_a_system_that_cannot_tell_leaves_doubt():
     assert doubts(harness) == [True]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("event", ["nothing", "moved copy", "copy in place", "reboot", "new mount"])
 def test_on_a_real_disk_only_the_same_files_in_the_same_mount_leave_no_doubt(tmp_path, monkeypatch, event):
     if not mounts.mount_identity(tmp_path):

@@ -231,6 +231,7 @@ def test_delete_removes_the_segment_and_its_index(fs):
 # Reading.
 
 
+@pytest.mark.slow
 @settings(max_examples=scaled(60), deadline=None)
 @given(
     st.lists(
@@ -335,6 +336,7 @@ def test_a_bad_sector_is_an_error_for_its_readers_but_not_damage():
         assert not scan(again.walk()).damaged
 
 
+@pytest.mark.slow
 def test_a_segment_can_be_read_while_it_is_written(tmp_path):
     fs = FileSystem()
     segment = create(fs, root=tmp_path)
@@ -496,6 +498,7 @@ def test_a_damaged_byte_of_a_segment_loses_one_frame_and_is_reported(with_index)
                 segment.read_before(offset + 1)
 
 
+@pytest.mark.slow
 def test_a_damaged_byte_of_an_index_loses_nothing():
     content, index, written = sealed_segment()
     for damaged in flips(index):

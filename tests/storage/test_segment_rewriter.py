@@ -117,6 +117,7 @@ def test_joined_frames_stay_small_with_long_properties():
     assert all(header.uncompressed_length <= 1 << 20 for header, _ in segment.frames())
 
 
+@pytest.mark.slow
 @settings(max_examples=scaled(150), deadline=None)
 @given(frames, st.none() | st.randoms(use_true_random=False))
 def test_kept_records_do_not_change(drawn, chance):
@@ -144,6 +145,7 @@ def test_kept_records_do_not_change(drawn, chance):
     assert index_content(rebuilt) == index_content(segment.index)
 
 
+@pytest.mark.slow
 @settings(max_examples=scaled(60), deadline=None)
 @given(frames, st.randoms(use_true_random=False), st.integers(0, 400))
 def test_all_ways_of_reading_agree_on_a_segment_with_removed_records(drawn, chance, offset):
@@ -181,6 +183,7 @@ def test_all_ways_of_reading_agree_on_a_segment_with_removed_records(drawn, chan
         assert segment.offset_at(time_ms) == first
 
 
+@pytest.mark.slow
 def test_small_frames_are_joined_to_frames_of_1000_records(fs):
     segment = fill(create(fs), [([b"a"], 0, 1000, 0)] * 5000)
     segment.seal()
@@ -191,6 +194,7 @@ def test_small_frames_are_joined_to_frames_of_1000_records(fs):
     assert isinstance(segment.index.topics, StoredPostings)
 
 
+@pytest.mark.slow
 def test_records_take_the_same_disk_space_whether_appended_one_by_one_or_together(fs):
     """With a million readings of about 110 bytes, it is about 30 bytes each."""
     rng = random.Random(7)
@@ -326,6 +330,7 @@ def crash_states(drawn, keep, seed):
     return segment.path, [*states, *((f"after: {mode.name}", fs.crash(mode, rng)) for mode in Crash)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(3))
 @pytest.mark.parametrize("compacting", [False, True])
 def test_a_crash_at_any_operation_leaves_the_old_or_the_new_segment(seed, compacting):

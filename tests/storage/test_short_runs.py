@@ -67,6 +67,7 @@ def test_the_journal_does_not_grow_with_the_number_of_starts():
     assert_whole(harness, 20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("disk", ["spacious", "full"])
 def test_one_start_frees_the_journal_files_that_an_earlier_release_left(disk):
     harness = with_a_file_for_each_run(12)
@@ -110,6 +111,7 @@ def test_a_power_cut_at_any_step_of_the_first_checkpoints_loses_nothing(is_full)
             assert_whole(harness, 9)
 
 
+@pytest.mark.slow
 def test_recovery_holds_no_whole_journal_file_in_memory(tmp_path):
     harness = StorageHarness(DISK, replace(QUIET, journal_file_bytes=16 * MIB), directory=tmp_path)
     harness.open([LOG])
@@ -154,6 +156,7 @@ def test_torn_writes_add_a_limited_number_of_files_to_the_quarantine(monkeypatch
     assert torn > len(files_of(harness, "quarantine")) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize(("disk_bytes", "snapshots"), [(None, range(2, 5)), (6 * MIB, range(5, 11))])
 def test_the_journal_grows_by_the_size_of_a_snapshot_or_its_share_of_the_disk(restarts, disk_bytes, snapshots):
@@ -174,6 +177,7 @@ def test_the_journal_grows_by_the_size_of_a_snapshot_or_its_share_of_the_disk(re
     assert len(written) in snapshots
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [{"retention_ms": 7_200_000}, {"retention_bytes": 1000}, {"cleanup": "compact"}])
 def test_limits_apply_in_runs_of_ten_seconds(limit):
     harness = site(replace(LOG, segment_bytes=200, **limit))
@@ -279,6 +283,7 @@ def test_idle_runs_add_to_the_age_of_messages_even_if_every_boot_has_the_same_da
     assert harness.storage.time.age_ms(stored_ms) > 11 * 120_000 / 2
 
 
+@pytest.mark.slow
 def test_a_segment_with_one_frame_for_each_run_is_not_copied_at_every_start():
     harness = site()
     for _ in range(30):
@@ -288,6 +293,7 @@ def test_a_segment_with_one_frame_for_each_run_is_not_copied_at_every_start():
     assert not [one for one in harness.filesystem.operations if "logs" in one.path.parts and one.path.suffix == ".tmp"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("segment_bytes", [500 * KIB, 64 * MIB])
 def test_runs_that_each_scrub_a_part_of_the_data_find_all_damage(segment_bytes):
     log = replace(LOG, segment_bytes=segment_bytes, flush_bytes=50 * KIB)

@@ -53,6 +53,7 @@ class Publisher:
             self.harness.advance(0.3, step=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", NUMBERS)
 def test_records_are_stored_once_there_are_descriptors_again(number):
     harness = StorageHarness()

@@ -25,6 +25,7 @@ def store(harness, kib):
     return 8 * len(harness.contents("a"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", [None, "close", "kill"])
 @pytest.mark.parametrize("burst_kib", [72, 600])
 def test_a_full_log_stays_close_to_its_limit_even_with_short_runs(stop, burst_kib):

@@ -68,6 +68,7 @@ def test_a_log_that_can_not_be_opened_stays_as_it_is(stop, monkeypatch):
     assert_whole(harness)
 
 
+@pytest.mark.slow
 def test_the_journal_stays_short_and_keeps_the_records_of_a_log_whose_sync_has_failed():
     harness = StorageHarness()
     harness.open([ONE_SEGMENT, OTHER])
@@ -88,6 +89,7 @@ def test_the_journal_stays_short_and_keeps_the_records_of_a_log_whose_sync_has_f
     assert len(harness.filesystem.listdir(DIRECTORY / "journal")) <= 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("remedy", ["backup", "repair", "gap"])
 def test_refuse_stops_a_log_from_the_first_damaged_frame_until_the_operator_decides(remedy):
     logs = [replace(LOG, on_corruption="refuse"), OTHER]

@@ -62,6 +62,7 @@ def test_a_sync_covers_only_the_frames_before_it():
     assert later == [None]
 
 
+@pytest.mark.slow
 def test_a_power_cut_during_or_after_the_sync_is_no_damage():
     site, rng = Site(), random.Random(1)
 

@@ -20,13 +20,11 @@ def has_row(pattern):
     return any(re.match(f"{pattern}([ ?]|$)", row.name) for row in ROWS)
 
 
-@pytest.mark.smoke
 def test_every_command_has_either_a_row_or_a_reason_for_having_none():
     commands = [" ".join(words) for words in LEAVES]
     assert {command for command in commands if not has_row(command)} == set(UNTIMED)
 
 
-@pytest.mark.smoke
 def test_every_route_has_a_row():
     routes = [f"{method.upper()} {path.removeprefix('/api/v1/')}" for path in PATHS for method in PATHS[path]]
     assert [route for route in routes if not has_row(re.sub(r"{\w+}", "[^/? ]+", route))] == []

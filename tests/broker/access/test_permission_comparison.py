@@ -3,9 +3,13 @@
 import random
 from itertools import product
 
+import pytest
+
 from highway.broker.access.authorisation import AclRule, Permission, RuleIndex
 from highway.broker.access.permission_comparison import has_all_permissions
 from highway.foundations.matching import DOLLAR_TOPICS
+
+pytestmark = pytest.mark.slow
 
 TOPICS = [b"/".join(levels) for depth in (1, 2, 3) for levels in product((b"a", b"b", b"c"), repeat=depth)]
 TOPICS += [b"$x/a", b"$y"]

@@ -172,6 +172,7 @@ def lend(site, *texts, backlog=False):
     site.change("anna", add=["p1"], backlog=backlog)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_online", [True, False])
 @pytest.mark.parametrize("remedy", [None, "backlog", "replay"])
 def test_the_other_owners_readings_need_replay_or_backlog(site, remedy, is_online):

@@ -22,6 +22,7 @@ def log_in(harness, users, secret):
     return found is not False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(10))
 def test_a_secret_works_until_a_later_one_is_used_or_its_time_has_come(tmp_path, seed):
     chance, harness = random.Random(seed), BrokerHarness(tmp_path)

@@ -263,6 +263,7 @@ def test_every_packet_type_and_every_reserved_topic_has_a_check():
     assert set(RESERVED) <= REQUESTS.keys(), "decide what it means below a prefix: see access/topic_prefixes.py"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", [*PACKETS, *(check for checks in REQUESTS.values() for check in checks)])
 def test_a_client_with_a_prefix_sees_only_its_short_topics(site, check):
     check(site)

@@ -35,6 +35,7 @@ def change_rules(site, how, *rules):
         site.restart()
 
 
+@pytest.mark.slow
 @by_reload_or_restart
 @pytest.mark.parametrize("earlier", [OWN, rule("jobs/#")], ids=["another claim", "no claim"])
 @pytest.mark.parametrize(("role", "jobs"), [("member", [1]), ("guest", [])])
@@ -70,6 +71,7 @@ def test_the_lag_includes_what_an_unknown_claim_may_allow(tmp_path):
     assert session_lag(site.broker.sessions["page"])[:2] == (1, True)
 
 
+@pytest.mark.slow
 @by_reload_or_restart
 @pytest.mark.parametrize("earlier", [OWN, rule("jobs/#")], ids=["another claim", "no claim"])
 @pytest.mark.parametrize(("later", "wills"), [(FOR_MEMBERS, [1]), (rule("other/#", role="member"), [])])

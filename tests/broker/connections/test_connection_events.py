@@ -149,6 +149,7 @@ def test_an_end_that_a_full_disk_has_refused_is_stored_later_with_its_reason(har
     assert reasons(harness) == ["online", "disconnect", *["online"] * (returns != "never")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(5))
 def test_events_alternate_and_end_with_the_truth(harness, monkeypatch, seed):
     rng, names = random.Random(seed), [f"device-{number}" for number in range(4)]

@@ -23,6 +23,7 @@ def watcher(harness: BrokerHarness) -> FakeClient:
     return peer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("goodbye", [True, False])
 def test_packets_of_a_client_that_disconnects_before_its_connack_are_handled(
     harness: BrokerHarness, watcher: FakeClient, *, goodbye: bool

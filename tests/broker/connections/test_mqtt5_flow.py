@@ -53,6 +53,7 @@ def test_the_receive_maximum_of_the_client_is_respected(harness: BrokerHarness) 
     assert payloads(peer.messages()) == [b"m4"], "a refused message ends its exchange"
 
 
+@pytest.mark.slow
 def test_a_full_window_does_not_delay_qos_0_messages_and_answers(harness: BrokerHarness) -> None:
     peer = harness.connect5("s", receive_maximum=1)
     peer.subscribe(("t", 1))

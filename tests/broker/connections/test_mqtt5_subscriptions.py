@@ -384,6 +384,7 @@ def test_subscriptions_above_the_limit_are_refused_with_a_reason_code(tmp_path: 
     assert peer.subscribe(("a", 0), ("b", 0), ("c", 0), ("a", 1)) == [0, 0, 0x97, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("published", [0, 1, 2])
 @pytest.mark.parametrize("granted", [0, 1, 2])
 def test_a_message_is_delivered_at_the_lower_qos_of_publish_and_subscription(
@@ -414,6 +415,7 @@ def test_an_unsubscribe_without_a_subscription_is_answered(harness: BrokerHarnes
         assert peer.take() == [(0xB0, answer)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restart", [False, True])
 @pytest.mark.parametrize("name", ["t", "$share/g/t", "$replay/latest/t"])
 def test_messages_sent_before_an_unsubscribe_can_be_acknowledged(

@@ -81,6 +81,7 @@ class SlowDisk:
         self.harness.settle()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("qos", [0, 1, 2])
 @pytest.mark.parametrize("name", ["commands", "$replay/earliest/commands"])
 @pytest.mark.parametrize("missed", [3, 30])

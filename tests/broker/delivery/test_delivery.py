@@ -148,6 +148,7 @@ def test_overlapping_subscriptions_deliver_one_copy_at_the_highest_qos(harness: 
     assert {message.qos for message in got} == {1}
 
 
+@pytest.mark.slow
 def test_qos_2_messages_in_every_state_are_delivered_once_across_a_restart(harness: BrokerHarness) -> None:
     subscriber = harness.connect("s", clean=False).send(packets.subscribe(1, ("t", 2)))
     publish(harness.connect("p"), "t", 0, 3, qos=2)
@@ -269,6 +270,7 @@ def test_the_range_of_a_log_that_ends_with_unused_offsets_has_times(harness: Bro
     assert value["oldest"] == value["newest"] == written_ms
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("start", "expected"),
     [

@@ -29,6 +29,7 @@ def lose_link_and_permission(harness, device, count=1):
     allow_all_but(harness, b"firmware", client="device")
 
 
+@pytest.mark.slow
 @with_each_stop
 @pytest.mark.parametrize("qos", [1, 2])
 def test_a_large_retained_message_leaves_capacity_for_others(harness, stop, qos):

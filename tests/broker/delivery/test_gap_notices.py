@@ -56,6 +56,7 @@ def test_a_gap_notice_waits_for_a_message_that_leaves_space(harness: BrokerHarne
     assert harness.broker.core.counters.gap_notices_dropped == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("group", [False, True])
 def test_a_gap_notice_that_never_fits_is_counted_and_logged_once(
     harness: BrokerHarness, caplog: pytest.LogCaptureFixture, *, group: bool
@@ -80,6 +81,7 @@ def test_gap_notices_that_do_not_fit_come_with_the_next_message(harness: BrokerH
     assert not notices.gaps
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [4, 5])
 @pytest.mark.parametrize("topic_filter", ["$gap/#", "$gap/other", None])
 @pytest.mark.parametrize("replayed", [REPLAYED, f"$share/g/{REPLAYED}", f"$log/earliest/+/{T}"])
@@ -128,6 +130,7 @@ def test_notices_that_are_not_acknowledged_hold_up_no_message(harness: BrokerHar
     assert got == [b"0", b"1", b"2"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", ["settle", "restart"])
 @pytest.mark.parametrize("sign", ["none", "acknowledgement", "DISCONNECT"])
 def test_a_notice_with_qos_0_is_repeated_until_it_has_arrived(harness: BrokerHarness, sign: str, stop: str) -> None:

@@ -25,6 +25,7 @@ def levels(client):
     return [message.qos for message in client.drain()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 40])
 @pytest.mark.parametrize("topic_filter", ["jobs/#", "$replay/earliest/jobs/#"])
 def test_only_persistent_subscribers_with_qos_1_or_2_get_qos_1(harness, topic_filter, count):
@@ -46,6 +47,7 @@ def test_other_logs_and_higher_levels_do_not_change(harness):
     assert levels(archive) == [0, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", ["settle", "restart", "kill"])
 def test_readings_that_were_sent_into_a_silent_link_come_again(harness, stop):
     worker(harness, "archive", group="jobs/#", **PERSISTENT)
@@ -67,6 +69,7 @@ def test_a_reload_applies_to_the_jobs_that_wait_and_to_connected_workers(harness
     assert levels(second) == [0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", ["settle", "restart", "kill"])
 @pytest.mark.parametrize("min_qos", [0, 1])
 def test_the_messages_of_a_renamed_log_follow_the_entry_that_has_their_topics_now(harness, stop, min_qos):

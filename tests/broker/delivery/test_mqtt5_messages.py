@@ -57,6 +57,7 @@ def reconnect(harness: BrokerHarness, **values: int) -> FakeClient5:
 # Properties.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("qos", [0, 1, 2])
 def test_properties_are_forwarded_unchanged_and_in_order(harness: BrokerHarness, qos: int) -> None:
     peer = harness.connect5("s", **EXPIRY)
@@ -169,6 +170,7 @@ def test_mqtt_3_1_1_subscribers_get_no_expired_messages(harness: BrokerHarness) 
     assert [m.payload for m in harness.connect("s", clean=False).messages()] == [b"b"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", ["settle", "restart", "kill"])
 @pytest.mark.parametrize("kind", ["logged", "retained", "shared"])
 def test_an_expired_qos_1_message_is_not_resent(harness, kind, stop):

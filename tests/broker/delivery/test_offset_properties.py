@@ -52,6 +52,7 @@ def test_retain_handling_applies(harness, handling, counts):
         assert len(device.drain()) == count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 100])
 @pytest.mark.parametrize("stop", [None, "settle", "restart", "kill"])
 def test_overlapping_filters_get_one_copy_with_its_offset(harness, count, stop):

@@ -28,6 +28,7 @@ def received(device):
     return [(message.topic, message.all("topic_alias"), message.payload) for message in device.messages()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic_filter", [TOPIC, f"$share/devices/{TOPIC}"])
 @pytest.mark.parametrize("qos", [0, 1, 2])
 @pytest.mark.parametrize("free_bytes", [0, 1, 2])

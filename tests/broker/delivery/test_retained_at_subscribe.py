@@ -21,6 +21,7 @@ def test_a_first_retained_message_arrives_if_it_is_published_before_the_suback(t
     assert office.payloads() == [b"open"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", ["settle", "restart", "kill"])
 @pytest.mark.parametrize("is_interrupted", [False, True])
 def test_the_retained_copy_follows_the_message_of_the_session(tmp_path, is_interrupted, stop):

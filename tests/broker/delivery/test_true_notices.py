@@ -34,6 +34,7 @@ def notices(messages):
     return topics, sum(name == "gap" for message in messages for name, _ in message.all("user_property"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("durability", "stop", "may_be_lost"),
     [(Durability.BALANCED, "kill", False), (Durability.BALANCED, "reboot", True), (Durability.FAST, "kill", True)],

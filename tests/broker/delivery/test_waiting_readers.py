@@ -34,6 +34,7 @@ def harness(tmp_path):
     return harness
 
 
+@pytest.mark.slow
 @with_each_stop
 @pytest.mark.parametrize("repetitions", [1, 2])
 def test_history_needs_permission_to_replay_also_after_a_subscribe_without_options(harness, stop, repetitions):
@@ -49,6 +50,7 @@ def test_history_needs_permission_to_replay_also_after_a_subscribe_without_optio
     assert numbers(wake(harness).drain()) == [1, 2, 4]
 
 
+@pytest.mark.slow
 @with_each_stop
 def test_a_paused_subscription_is_told_that_its_log_was_removed(harness, stop):
     device = wake(harness)
@@ -67,6 +69,7 @@ def test_a_paused_subscription_is_told_that_its_log_was_removed(harness, stop):
     assert (notice.topic, gaps([notice]), message.payload) == ("$gap/own/own/a", {(0, 1)}, b"3")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("turns", range(5))
 def test_a_group_goes_on_if_a_live_message_takes_the_notice_that_it_waited_for(harness, turns):
     worker, office = harness.connect5("worker", receive_maximum=1), harness.connect("office")

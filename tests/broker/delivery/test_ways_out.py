@@ -179,6 +179,7 @@ def test_the_table_names_every_method_that_makes_packets():
     assert methods | {"send_whole"} == {name for _, *names in WAYS.values() for name in names}
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted("watches the calls of a compiled function")
 @every_way
 def test_each_way_makes_its_packets_where_the_table_says(tmp_path, monkeypatch, name):
@@ -190,6 +191,7 @@ def test_each_way_makes_its_packets_where_the_table_says(tmp_path, monkeypatch, 
     assert not examined
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted("watches the calls of a compiled function")
 @every_way
 def test_an_option_that_the_shortcuts_do_not_know_has_every_message_examined(tmp_path, monkeypatch, name):
@@ -207,6 +209,7 @@ def test_every_option_has_an_example():
     assert OPTION_FIELDS.keys() - {"no_local"} == EXAMPLES.keys(), "add an example of the new option to EXAMPLES"
 
 
+@pytest.mark.slow
 @every_way
 @pytest.mark.parametrize("option", EXAMPLES)
 def test_an_option_holds_for_every_way(tmp_path, option, name):
@@ -215,6 +218,7 @@ def test_an_option_holds_for_every_way(tmp_path, option, name):
     assert EXAMPLES[option].holds(peer.messages(), published), PLACE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic_filter", [TOPIC, f"$replay/latest/{TOPIC}", f"$share/g/{TOPIC}"])
 @pytest.mark.parametrize("option", EXAMPLES)
 def test_an_option_holds_after_a_restart(tmp_path, option, topic_filter):
@@ -244,6 +248,7 @@ def test_every_topic_key_that_looks_at_messages_has_an_example():
     assert keys == {key for key in KEY_EXAMPLES if KEY_EXAMPLES[key]}, "add examples of the new key to KEY_EXAMPLES"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name, (way, *_) in WAYS.items() if way is not without_a_log])
 @pytest.mark.parametrize(("key", "example"), [(key, one) for key, some in KEY_EXAMPLES.items() for one in some])
 def test_a_topic_key_holds_for_every_way(tmp_path, key, example, name):
@@ -253,6 +258,7 @@ def test_a_topic_key_holds_for_every_way(tmp_path, key, example, name):
     assert example.holds(peer.messages(), published), "store what the key means with each message, as it comes in"
 
 
+@pytest.mark.slow
 @every_way
 def test_a_client_with_a_topic_prefix_gets_the_short_topic_in_every_way(tmp_path, name):
     way, _, _ = WAYS[name]
@@ -261,6 +267,7 @@ def test_a_client_with_a_topic_prefix_gets_the_short_topic_in_every_way(tmp_path
     assert topics == [TOPIC.removeprefix(PREFIX)] * published
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name, (way, *_) in WAYS.items() if way not in (retained, without_a_log)])
 def test_only_replays_and_groups_get_the_command_of_a_device_that_they_name(tmp_path, name):
     site, (way, _, _) = Site(tmp_path, NO_OPTION), WAYS[name]

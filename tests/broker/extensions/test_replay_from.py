@@ -111,6 +111,7 @@ def test_invalid_replay_starts_are_refused_by_name(text: bytes) -> None:
     assert "timedelta" not in str(refused.value), "a text of Python"
 
 
+@pytest.mark.slow
 @given(st.datetimes(), st.integers(-1439, 1439))
 def test_rfc_3339_times_agree_with_datetime(moment: dt.datetime, offset_minutes: int) -> None:
     zone = dt.timezone(dt.timedelta(minutes=offset_minutes))
@@ -120,6 +121,7 @@ def test_rfc_3339_times_agree_with_datetime(moment: dt.datetime, offset_minutes:
     assert parse_from(text, NOW) == From(FromKind.TIME, max(0, expected))
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=30))
 def test_any_bytes_parse_or_are_refused(text: bytes) -> None:
     with contextlib.suppress(ProtocolError):

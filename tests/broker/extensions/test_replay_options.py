@@ -325,6 +325,7 @@ def test_a_gateway_that_sends_its_backlog_after_live_messages_loses_nothing(harn
     assert harness.storage.logs["safe"].log_end_offset == 10 + 199
 
 
+@pytest.mark.slow
 def test_a_sequence_too_old_to_be_known_is_refused(harness: BrokerHarness) -> None:
     publisher = connect(harness, "p")
     for number in (1, 3, *range(4000, 4000 + WINDOW + 40, 2)):  # more gaps than the broker remembers
@@ -374,6 +375,7 @@ def test_gaps_stored_with_a_smaller_window_are_recognised() -> None:
 runs = st.tuples(st.integers(0, 3000), st.integers(1, 1200), st.integers(1, 3))
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=scaled(50))
 @given(st.lists(runs, max_size=8))
 def test_known_sequences_agree_with_a_set(sequences: list[tuple[int, int, int]]) -> None:

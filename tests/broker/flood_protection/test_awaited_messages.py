@@ -30,6 +30,7 @@ def copies(harness):
     return len(list(harness.storage.meta.items(b"k/")))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic_filter", ["door/#", "$share/g/door/lock"])
 @pytest.mark.parametrize("after", STOPS)
 @pytest.mark.parametrize("before", STOPS)
@@ -67,6 +68,7 @@ def test_a_session_that_lost_nothing_is_told_of_no_gap(harness):
     assert wake(harness) == ([b"1"], False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("start", "expected"),
     [("earliest", b"123"), ("1d", b"123"), ("30m", b"23"), ("1", b"23"), ("-1", b"3"), ("latest", b"")],
@@ -107,6 +109,7 @@ def test_a_command_is_kept_although_its_backlog_has_no_capacity_for_it(harness, 
     assert wake(harness) == ([b"1"], False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", STOPS)
 @pytest.mark.parametrize("is_sent_first", [True, False])
 def test_an_unacknowledged_command_stays(harness, stop, is_sent_first):
@@ -121,6 +124,7 @@ def test_an_unacknowledged_command_stays(harness, stop, is_sent_first):
     assert wake(harness)[0] == [b"1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_closed", [True, False])
 @pytest.mark.parametrize("stop", STOPS)
 def test_an_unacknowledged_command_stays_whatever_other_filters_miss(tmp_path, stop, is_closed):
@@ -158,6 +162,7 @@ def test_qos_0_is_deleted_and_reported(harness, granted, published):
     assert wake(harness) == ([], True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("bound", "value"), [("MAX_WAITING", 1), ("MAX_WAITING_BYTES", 1), ("MAX_KEPT_BYTES", 300)])
 def test_beyond_a_bound_small_backlogs_come_first_and_the_rest_is_reported(harness, monkeypatch, caplog, bound, value):
     monkeypatch.setattr(copy_costs if "WAITING" in bound else awaited_messages, bound, value)
@@ -171,6 +176,7 @@ def test_beyond_a_bound_small_backlogs_come_first_and_the_rest_is_reported(harne
     assert "retention deletes up to 2 messages that sessions wait for" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_flooded", [True, False])
 @pytest.mark.parametrize(("is_built_in", "expected"), [(True, ([b"1"], False)), (False, ([], True))])
 def test_only_a_retention_time_that_the_operator_wrote_deletes_a_command(tmp_path, is_flooded, is_built_in, expected):
@@ -197,6 +203,7 @@ def test_a_built_in_retention_time_spares_a_command_in_the_log_of_a_single_topic
     assert wake(harness) == ([b"1"], False)
 
 
+@pytest.mark.slow
 def test_an_abandoned_subscription_has_one_allowance_in_all_logs_of_an_entry(tmp_path, monkeypatch):
     monkeypatch.setattr(copy_costs, "MAX_WAITING", 10)
     harness = BrokerHarness(tmp_path, ((b"#", "other", Durability.SAFE),), per_topic={"other": 100})
@@ -216,6 +223,7 @@ def test_an_abandoned_subscription_has_one_allowance_in_all_logs_of_an_entry(tmp
     assert is_told
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", STOPS)
 def test_qos_0_copies_in_other_logs_of_an_entry_displace_no_command(tmp_path, monkeypatch, stop):
     monkeypatch.setattr(copy_costs, "MAX_WAITING", 10)
@@ -243,6 +251,7 @@ def test_only_one_log_of_an_entry_has_a_filters_first_few_copies():
     assert first < 1 << 62 <= further
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", STOPS)
 @pytest.mark.parametrize("is_in_flight", [False, True])
 def test_a_named_group_keeps_jobs_that_were_published_with_qos_0(harness, stop, is_in_flight):
@@ -259,6 +268,7 @@ def test_a_named_group_keeps_jobs_that_were_published_with_qos_0(harness, stop, 
     assert wake(harness, "session") == ([b"3"], True)
 
 
+@pytest.mark.slow
 def test_a_kept_command_is_neither_stored_again_nor_reported_as_deleted(harness, monkeypatch, caplog):
     sleep(harness)
     command(harness, b"1")
@@ -295,6 +305,7 @@ def test_keeping_in_the_log_of_one_topic_examines_no_session_of_other_topics(tmp
     assert (copies(harness), examined) == (1, {"door"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", ["restart", "kill"])
 def test_after_a_restart_only_sessions_that_lost_a_message_are_told_of_a_gap(harness, stop):
     for name in ("door", "lamp", "bell"):
@@ -318,6 +329,7 @@ def test_losses_of_too_many_filters_to_store_are_all_reported(harness, monkeypat
     assert wake(harness) == ([], True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_flooded", [True, False])
 @pytest.mark.parametrize("is_sent", [True, False])
 @pytest.mark.parametrize(("retention_ms", "expected"), [(600_000, []), (600_001, [b"open"])])
@@ -382,6 +394,7 @@ def test_a_copy_that_was_only_kept_for_another_session_is_reported_after_a_resta
     assert wake(harness, "viewer") == ([], True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", STOPS)
 def test_a_reset_to_the_end_gives_no_notice_to_others_with_the_same_filter(harness, stop):
     sleep(harness)
@@ -397,6 +410,7 @@ def test_a_reset_to_the_end_gives_no_notice_to_others_with_the_same_filter(harne
     assert wake(harness, "spare") == ([], False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", ["restart", "kill"])
 def test_a_reset_to_the_past_gives_a_notice_only_to_that_session(harness, stop):
     sleep(harness, "early", "door/#")
@@ -412,6 +426,7 @@ def test_a_reset_to_the_past_gives_a_notice_only_to_that_session(harness, stop):
     assert wake(harness, "spare") == ([b"1"], True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", ["restart", "kill"])
 @pytest.mark.parametrize(("qos", "expected"), [(1, ([b"1"], False)), (0, ([], True))])
 def test_after_a_restart_a_group_is_told_only_of_a_loss(harness, stop, qos, expected):
@@ -440,6 +455,7 @@ def test_a_group_is_told_of_an_unacknowledged_command_without_a_copy_after_a_cra
     assert wake(harness) == ([], True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", STOPS)
 @pytest.mark.parametrize("is_kept_before_the_move", [True, False])
 def test_a_kept_message_comes_before_newer_ones_of_its_topic_in_another_log(harness, is_kept_before_the_move, stop):
@@ -491,6 +507,7 @@ def collect(harness, name):
     return result
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", STOPS)
 @pytest.mark.parametrize(("bound", "value"), [("MAX_WAITING", 2), ("MAX_WAITING_BYTES", 400)])
 def test_the_bounds_of_a_filter_hold_for_each_of_its_sessions(harness, monkeypatch, bound, value, stop):
@@ -521,6 +538,7 @@ def test_what_a_dead_sensor_loses_is_not_reported_to_a_living_one(harness, monke
     assert wake(harness, "dead") == ([b"1", b"3"], True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", STOPS)
 @pytest.mark.parametrize("topic_filter", ["lamp", "$share/g/lamp"])
 @pytest.mark.parametrize("is_in_flight", [False, True])
@@ -545,6 +563,7 @@ def test_at_the_total_bound_the_newest_copies_for_a_dead_sensor_free_capacity(
     assert wake(harness, "dead") == ([b"1", b"2"], True)
 
 
+@pytest.mark.slow
 def test_many_dead_sensors_with_one_message_each_free_capacity_for_several(harness, monkeypatch):
     monkeypatch.setattr(awaited_messages, "MAX_KEPT_BYTES", 800)
     for name in "abcd":
@@ -558,6 +577,7 @@ def test_many_dead_sensors_with_one_message_each_free_capacity_for_several(harne
     assert wake(harness) == ([b"1", b"2", b"3"], False)
 
 
+@pytest.mark.slow
 def test_a_large_new_backlog_takes_no_command_from_a_long_sleeper(harness, monkeypatch):
     monkeypatch.setattr(awaited_messages, "MAX_KEPT_BYTES", 4000)
     sleep(harness, "lamp", "lamp")

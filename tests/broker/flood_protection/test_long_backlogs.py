@@ -12,6 +12,8 @@ from tests.broker.workers import configure, work, worker
 from tests.harness import packets
 from tests.harness.timing import calls_of
 
+pytestmark = pytest.mark.slow
+
 LIMIT = 10
 
 

@@ -13,6 +13,7 @@ from tests.broker.permissions import change
 from tests.harness import packets
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.parametrize("stop", ["restart", "kill"]),
     pytest.mark.parametrize("topic_filter", ["door/lock", "$share/g/door/lock"]),
 ]

@@ -22,6 +22,7 @@ def calls_of_a_further_subscription(directory, filters, topics):
     return calls
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted("counts calls")
 @pytest.mark.parametrize("topics", [["a/0"], ["a/0", "b/1", "a/2", "b/3"]], ids=["one log", "two logs"])
 @pytest.mark.parametrize("filters", [1000, MANY_FILTERS + 1])

@@ -43,6 +43,7 @@ def set_delay(harness, seconds):
     harness.settings = replace(harness.settings, entries=(replace(public, delay_ms=seconds * 1000), other))
 
 
+@pytest.mark.slow
 @with_each_reader
 @with_each_stop
 def test_only_the_moved_topics_wait_for_a_delayed_log(harness, topic_filter, stop):
@@ -70,6 +71,7 @@ def test_only_the_moved_topics_wait_for_a_delayed_log(harness, topic_filter, sto
     assert received(peer) == [10]
 
 
+@pytest.mark.slow
 @with_each_stop
 def test_a_subscription_that_begins_while_topics_are_held_gets_nothing_from_before(harness, stop):
     peer = archive(harness, "public/a", "alarm")
@@ -99,6 +101,7 @@ def test_a_topic_that_an_earlier_entry_has_always_taken_does_not_wait(tmp_path, 
     assert received(peer) == [2, 3]
 
 
+@pytest.mark.slow
 @with_each_stop
 @pytest.mark.parametrize("newer", [b"2", b""])
 def test_a_delayed_retained_message_does_not_replace_a_newer_one(harness, stop, newer):
@@ -111,6 +114,7 @@ def test_a_delayed_retained_message_does_not_replace_a_newer_one(harness, stop, 
     assert list(harness.storage.meta.items(b"d/")) == []
 
 
+@pytest.mark.slow
 @with_each_stop
 def test_the_retained_message_of_a_moved_topic_follows_the_delayed_ones(harness, stop):
     retain(harness, "public/old", b"0")
@@ -147,6 +151,7 @@ def test_a_held_topic_costs_another_subscription_neither_its_copies_nor_a_notice
     assert [message.payload for message in peer.drain()] == [b"open", b"1", b"2"]
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted("counts lines")
 @with_each_reader
 def test_a_message_on_another_topic_costs_the_same_however_many_former_logs_wait(tmp_path, topic_filter):
@@ -177,6 +182,7 @@ def test_a_group_that_holds_too_many_messages_waits_and_loses_none(harness, monk
     assert received(peer) == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", ["restart", "kill"])
 def test_a_message_keeps_its_delay_when_the_delay_is_removed(harness, stop):
     archive(harness, "#")
@@ -195,6 +201,7 @@ def test_a_message_keeps_its_delay_when_the_delay_is_removed(harness, stop):
     assert received(peer) == [3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", ["restart", "kill"])
 def test_a_message_keeps_its_delay_when_a_longer_one_is_set(harness, stop):
     archive(harness, "#")
@@ -258,6 +265,7 @@ def deny_only(harness, topic):
     change(harness, (denial, *RIGHT))
 
 
+@pytest.mark.slow
 @with_each_stop
 @pytest.mark.parametrize("is_delayed", [False, True])
 def test_a_denied_topic_in_a_former_log_holds_up_no_other_moved_topic(harness, stop, is_delayed):
@@ -279,6 +287,7 @@ def test_a_denied_topic_in_a_former_log_holds_up_no_other_moved_topic(harness, s
     assert received(peer) == [1, 3]
 
 
+@pytest.mark.slow
 def test_a_denied_topic_in_a_former_log_holds_up_no_retained_message_of_another_topic(harness):
     peer = archive(harness, "+/cmd", "public/cmd")
     deny_only(harness, b"public/cmd")
@@ -310,6 +319,7 @@ def test_a_moved_topic_does_not_wait_for_the_longer_delay_of_another_one(tmp_pat
     assert received(peer) == [1, 4]
 
 
+@pytest.mark.slow
 @with_each_stop
 def test_a_retained_message_keeps_its_delay_when_retention_deletes_its_record(harness, stop):
     harness.logs[0] = replace(harness.logs[0], retention_ms=60_000)

@@ -78,6 +78,7 @@ def numbers(messages: list[packets.Message]) -> list[int]:
     return [int(message.payload.split()[0]) for message in messages]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start", ["earliest", "0", "-2"])
 def test_a_replay_of_one_topic_reads_only_its_frames(harness: BrokerHarness, reads: Counter, start: str) -> None:
     peer = harness.connect("c")
@@ -128,6 +129,7 @@ def seal(harness: BrokerHarness) -> None:
     harness.restart()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_killed", [False, True], ids=["appended together", "recovered from the journal"])
 def test_topics_in_many_small_appends_are_found(tmp_path: Path, is_killed: bool) -> None:  # noqa: FBT001
     harness = BrokerHarness(tmp_path, ((b"#", "other", Durability.SAFE),))
@@ -142,6 +144,7 @@ def test_topics_in_many_small_appends_are_found(tmp_path: Path, is_killed: bool)
     assert [message.payload for message in reader.messages()] == turns
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("turns", range(6))
 def test_a_message_between_a_search_and_the_use_of_its_result_is_delivered(tmp_path: Path, turns: int) -> None:
     harness = BrokerHarness(tmp_path, ((b"#", "other", Durability.SAFE),))

@@ -25,6 +25,7 @@ def use(harness, *entries):
     harness.advance(1)
 
 
+@pytest.mark.slow
 @with_each_reader
 @with_each_stop
 def test_what_a_log_has_lost_before_a_topic_came_is_not_reported(tmp_path, topic_filter, stop):
@@ -45,6 +46,7 @@ def test_what_a_log_has_lost_before_a_topic_came_is_not_reported(tmp_path, topic
     assert wake(harness) == ([b"1"], False)
 
 
+@pytest.mark.slow
 @with_each_reader
 @with_each_stop
 def test_a_session_that_sleeps_through_more_changes_than_are_remembered_loses_nothing(
@@ -61,6 +63,7 @@ def test_a_session_that_sleeps_through_more_changes_than_are_remembered_loses_no
     assert wake(harness)[0] == [b"%d" % number for number in range(6)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("subscribes_first", [True, False])
 def test_a_topic_with_its_own_log_has_nothing_to_do_with_the_log_behind_its_full_entry(tmp_path, subscribes_first):
     harness = start(tmp_path, per_topic={"door": 1})
@@ -92,6 +95,7 @@ def test_a_topic_that_loses_its_own_log_is_followed_to_the_log_behind_its_full_e
     assert (peer.payloads() if is_online else wake(harness)[0]) == [b"1"]
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted("counts lines")
 def test_a_change_of_entries_costs_almost_nothing_for_offline_sessions(tmp_path):
     harness = start(tmp_path)
@@ -116,6 +120,7 @@ def test_the_start_of_a_subscription_costs_the_same_with_many_entries(tmp_path):
     assert lines_for(1000) < 1.2 * lines_for(10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["$replay/1h/reply/#", "$replay/-5/reply/#", "$share/g/$replay/1h/reply/#"])
 @pytest.mark.parametrize("turns", range(4))
 def test_a_replay_gets_the_logs_that_begin_during_its_look_up(tmp_path, name, turns):

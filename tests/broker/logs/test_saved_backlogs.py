@@ -103,6 +103,7 @@ DAMAGES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", DAMAGES)
 def test_an_incomplete_file_is_ignored_and_deleted(harness, cause):
     path, data = stop_and_read_hint(harness)
@@ -112,6 +113,7 @@ def test_an_incomplete_file_is_ignored_and_deleted(harness, cause):
     assert numbers(wake(harness).drain()) == [1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("later", [[], [3]])
 @pytest.mark.parametrize("crash", ["kill", "reboot"])
 def test_a_crash_just_after_the_file_was_read_loses_nothing(harness, crash, later):
@@ -143,6 +145,7 @@ def test_a_failed_write_leaves_no_file_and_the_stop_is_clean(harness, monkeypatc
     assert numbers(wake(harness).drain()) == [1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("command", "expected"), [("erase", []), ("compact", [2])])
 def test_an_offline_command_deletes_the_file_and_a_copy_brings_nothing_back(harness, command, expected):
     seal(harness)

@@ -48,6 +48,7 @@ def test_a_retained_message_before_the_subscribe_is_delivered_as_retained(harnes
     assert subscribed(harness, chunk, clean=clean) == [("t/1", b"value", True)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("clean", [True, False])
 def test_a_retained_message_is_never_older_than_one_received_before(harness: BrokerHarness, clean: bool) -> None:  # noqa: FBT001
     values = [packets.publish("t/1", b"%d" % number, retain=True) for number in range(6)]

@@ -7,6 +7,8 @@ from highway.broker.topic_tables import TopicMap
 from highway.mqtt.topics import intersection
 from tests.broker.naive_matcher import naive_matches, topic_filters, topic_names
 
+pytestmark = pytest.mark.slow
+
 
 @given(
     st.lists(st.tuples(st.booleans(), topic_filters, st.integers())),
@@ -96,7 +98,6 @@ def seconds_for_1000_matches(trie: TopicMap[None], topic_name: bytes) -> float:
     return fastest
 
 
-@pytest.mark.slow
 def test_a_match_costs_the_same_among_100_000_filters() -> None:
     small: TopicMap[None] = TopicMap()
     large: TopicMap[None] = TopicMap()

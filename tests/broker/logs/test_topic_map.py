@@ -14,6 +14,7 @@ def test_a_topic_comes_before_those_below_it():
     assert store.find(b"#") == [b"1", b"1/2/3/4", b"1/2/3/4/5/6/7"]
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(topic_names, st.none() | st.binary(max_size=4)), max_size=40),
     st.lists(topic_filters, min_size=1, max_size=8),
@@ -36,6 +37,7 @@ def test_retained_messages_agree_with_a_dict_and_the_plain_matching_rules(
         assert sorted(store.find(topic_filter)) == sorted(name for name in model if naive_matches(topic_filter, name))
 
 
+@pytest.mark.slow
 @given(st.lists(topic_names, unique=True))
 def test_no_nodes_are_left_after_everything_is_deleted(names: list[bytes]) -> None:
     store: TopicMap[bytes] = TopicMap()
@@ -68,6 +70,7 @@ def topics_100_000() -> TopicMap[bytes]:
     return store
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topic_filter", "hits"), [(b"other/+/y", 0), (b"r/7/+", 1), (b"+/7/x", 1), (b"r/7/x", 1), (b"+/7/y", 0)]
 )

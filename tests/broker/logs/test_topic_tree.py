@@ -2,12 +2,15 @@
 
 from unittest.mock import patch
 
+import pytest
 from hypothesis import given, strategies as st
 
 from highway.broker.logs import topic_tree
 from highway.broker.logs.router import Route
 from highway.broker.logs.topic_tree import TopicTree
 from tests.broker.naive_matcher import naive_matches
+
+pytestmark = pytest.mark.slow
 
 LEVELS = st.sampled_from([b"a", b"b", b"", b"$c"])
 NAMES = st.lists(LEVELS, min_size=1, max_size=4).map(b"/".join).filter(bool)

@@ -49,6 +49,7 @@ def test_a_reader_continues_after_unused_offsets(harness: BrokerHarness) -> None
     assert [json.loads(message.payload) for message in got if message.topic == "$gap/b"] == [notice]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("stop", "text"), [("kill", "were never used"), ("reboot", "were skipped, and may include messages lost")]
 )
@@ -114,6 +115,7 @@ def test_a_batch_larger_than_the_cache_can_be_read(harness: BrokerHarness) -> No
     assert [message.payload for message in reader.messages()] == [bytes(1000)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [4, 5])
 @pytest.mark.parametrize("came_back", [False, True])
 def test_the_group_member_that_gets_the_next_message_is_told_about_a_gap(

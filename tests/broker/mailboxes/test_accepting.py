@@ -153,6 +153,7 @@ def test_a_close_for_a_full_mailbox_follows_the_earlier_acknowledgements_and_nam
     assert "`mailbox_full: drop`" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("qos", [0, 1, 2])
 def test_with_drop_a_full_mailbox_stops_no_command_for_another_device(tmp_path, caplog, qos):
     site = Site(tmp_path, max_mailbox_bytes=10_000)
@@ -183,6 +184,7 @@ def test_with_drop_an_error_code_is_still_sent_and_a_full_store_still_closes(tmp
     assert (sender.link.closed, site.outcomes()) == (True, [])
 
 
+@pytest.mark.slow
 def test_a_flood_of_dropped_commands_does_not_pile_up_in_memory(tmp_path):
     site = Site(tmp_path, max_mailbox_bytes=10_000)
     site.use(mailbox_drops=True)

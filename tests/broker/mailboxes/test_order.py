@@ -26,6 +26,7 @@ def send(site, texts, pause_s=0.002):
         site.advance(pause_s)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("window", [1, 2, 100])
 @pytest.mark.parametrize("restarts", [False, True])
 def test_an_offline_session_gets_them_in_the_order_of_publishing(site, window, restarts):
@@ -36,6 +37,7 @@ def test_an_offline_session_gets_them_in_the_order_of_publishing(site, window, r
     assert got(site.wake("d1", persistent=True, receive_maximum=window)) == MIXED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("pause_s", "restarts"), [(0.002, False), (0.2, True)])
 @pytest.mark.parametrize("lost", [2, 5, 7])
 def test_what_went_into_a_dead_connection_keeps_its_place(site, lost, pause_s, restarts):

@@ -13,6 +13,8 @@ from tests.broker.model.simulation import Simulation
 from tests.broker.model.site import rules as site_rules
 from tests.broker.model.site.site import Site
 
+pytestmark = pytest.mark.slow
+
 NEEDED = ("upgrade", "reload", "other"), ("begin", "door", 4), ("subscribe", "door", "all", 1), ("publish", ["all"], 0)
 
 
@@ -35,7 +37,6 @@ def faulty_broker(monkeypatch):
     monkeypatch.setattr(campaign, "_cpu_limit", nullcontext)
 
 
-@pytest.mark.slow
 def test_a_campaign_prints_a_short_trace_and_goes_on(faulty_broker, capsys):
     assert campaign.main(["--kind", "simulation", "--seed", "6", "--runs", "3", "--jobs", "1"]) == 1
     _, error, call, ending = capsys.readouterr().out.split("\n\n", 3)
@@ -46,7 +47,6 @@ def test_a_campaign_prints_a_short_trace_and_goes_on(faulty_broker, capsys):
         eval(call, {"repeat": trace.repeat})
 
 
-@pytest.mark.slow
 def test_a_campaign_also_runs_a_site_with_each_seed(faulty_broker, monkeypatch, capsys):
     monkeypatch.setattr(Retained, "set", lambda *_, **__: None)
     monkeypatch.setattr(site_rules, "GROUPS", [[site_rules.RETAIN]] * 8)

@@ -87,6 +87,7 @@ def test_the_rules_use_each_step_and_setting_that_a_row_names(module):
     assert {name for cell in cells if cell.startswith(kind) for name in quoted(cell)} - used == set()
 
 
+@pytest.mark.slow
 def test_each_test_that_a_row_names_exists():
     for names, text in TESTS:
         assert quoted(text), f"the row of {names} names no test"

@@ -8,6 +8,8 @@ from tests.broker.model import fleet
 from tests.broker.model.simulation import Simulation
 from tests.broker.model.trace import repeat
 
+pytestmark = pytest.mark.slow
+
 TOPICS = ["fleet/0/cmd", "reply/0", "jobs/new", "jobs/for/0", "late/0"]
 HISTORY = [("publish", TOPICS, 2), ("settle",), ("wait", 4), ("publish", TOPICS, 2), ("restart",)]
 
@@ -72,7 +74,6 @@ def count_waits(setup, steps, name):
     return count
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("interruption", interruptions(""))
 @pytest.mark.parametrize("kind", REQUESTS)
 def test_a_request_is_interrupted_at_each_point_where_it_waits(kind, interruption):

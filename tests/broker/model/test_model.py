@@ -9,6 +9,8 @@ from tests import campaign
 from tests.broker.model import runs
 from tests.harness.depth import FIRST_SEED, seeds
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def process():
@@ -40,14 +42,12 @@ def test_an_untuned_site_loses_no_job_command_or_reading(process, seed):
     check(process, "untuned", seed)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(30))
 def test_an_untuned_cluster_loses_none_either(process, seed):
     if report := process.submit(campaign.failure_of, "untuned-cluster", seed, shortens=False).result():
         pytest.fail(report, pytrace=False)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(4))
 def test_a_cluster_keeps_them_too(process, seed):
     """Each seed takes seconds, so `tests/jetstream/model` has the failed ones as traces."""
@@ -55,7 +55,6 @@ def test_a_cluster_keeps_them_too(process, seed):
         pytest.fail(report, pytrace=False)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", runs.KINDS)
 def test_a_seed_gives_the_same_packets_in_another_process_and_after_other_seeds(process, kind):
     chosen, packets_of = [FIRST_SEED + 1, FIRST_SEED + 2], partial(runs.packets_of, kind)

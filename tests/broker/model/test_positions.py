@@ -19,6 +19,8 @@ from tests.broker.harness import BrokerHarness
 from tests.harness import packets
 from tests.harness.depth import seeds
 
+pytestmark = pytest.mark.slow
+
 TOPICS = ("a/x", "a/y", "b/x", "b/y")
 FILTERS = (*TOPICS, "a/+", "b/+", "+/x", "+/y", "+/+")
 ENTRIES = (b"a/#", "slow", Durability.SAFE), (b"+/x", "x", Durability.SAFE), (b"#", "other", Durability.SAFE)

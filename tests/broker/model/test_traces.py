@@ -6,6 +6,7 @@ from tests.broker.model.fleet import COMMANDS, JOBS, SHARE
 from tests.broker.model.trace import repeat
 
 
+@pytest.mark.slow
 def test_a_crash_brings_no_message_from_before_the_subscription():
     repeat(
         {},
@@ -145,6 +146,7 @@ def test_a_replay_of_two_logs_is_resent_in_order_after_a_crash_and_a_restart():
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", ["settle", "crash"])
 @pytest.mark.parametrize("topic_filter", ["own/+", "own/2"])
 def test_retained_messages_need_permission_to_subscribe_after_a_replay_replaced_their_subscription(stop, topic_filter):
@@ -292,6 +294,7 @@ def test_a_retained_message_waits_for_the_missed_ones_of_topics_that_have_not_mo
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("qos", [0, 1, 2])
 def test_a_clean_stop_repeats_nothing_that_a_group_has_completed(qos):
     repeat(
@@ -640,6 +643,7 @@ def test_reads_of_two_logs_end_without_a_cache_while_retained_messages_wait():
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hash_seed", range(4))
 def test_cursors_that_have_waited_for_retained_messages_keep_the_order_across_logs(hash_seed):
     repeat(
@@ -706,6 +710,7 @@ def test_a_wide_filter_does_not_pass_the_copies_that_were_kept_for_a_paused_one(
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic", ["own/0", "fleet/0/set"])
 def test_copies_outlast_the_expiry_of_an_empty_segment_after_a_crash(topic):
     repeat(
@@ -738,6 +743,7 @@ def test_flood_protection_outlasts_three_failed_reads():
     )
 
 
+@pytest.mark.slow
 def test_a_returned_job_is_kept_if_a_member_gets_it_while_flood_protection_looks_for_it():
     repeat(
         {"MAX_READS": 1, "MAX_BACKLOG": 1, "ticks": True, "cache_bytes": 0, "flush_records": 1, "size_limit": 500},

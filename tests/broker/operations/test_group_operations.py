@@ -34,6 +34,7 @@ def crash(harness, times=1, name="pod"):
 # Counting.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", STOPS)
 def test_only_the_messages_of_the_filter_count(harness, stop):
     for start in range(0, 3000, 100):
@@ -46,6 +47,7 @@ def test_only_the_messages_of_the_filter_count(harness, stop):
     assert shown(harness)["oldest_age_seconds"] == pytest.approx(40, abs=0.1)
 
 
+@pytest.mark.slow
 def test_returned_jobs_wait_and_prefetched_ones_are_unacknowledged(harness):
     crashing = worker(harness, "pod-1")
     publish(harness, range(900))
@@ -125,6 +127,7 @@ def test_three_failed_connections_name_the_oldest_unacknowledged_job(harness, en
     assert shown(harness)["stuck"] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["disconnect", "with will", "takeover", "operator", "restart"])
 def test_an_orderly_end_blames_nothing(tmp_path, ending):
     harness = BrokerHarness(tmp_path, named_groups={GROUP.encode(): 1})

@@ -18,6 +18,7 @@ def seek(harness, position, name=GROUP):
     return operate(harness, groups.seek_group, harness.broker, group(harness, name), position)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["unread", "in flight", "returned", "parked"])
 @pytest.mark.parametrize("per_topic", [{}, {"jobs": 10}], ids=["one log", "per_topic"])
 def test_a_refused_seek_moves_nothing_and_its_advice_keeps_every_job(tmp_path, state, per_topic):

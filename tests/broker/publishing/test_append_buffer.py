@@ -122,6 +122,7 @@ def test_a_subscriber_gets_messages_that_follow_its_subscribe_in_the_same_turn(h
     assert [message.payload for message in subscriber.messages()] == [b"behind"]
 
 
+@pytest.mark.slow
 def test_earlier_messages_of_the_same_turn_can_be_fetched(harness: BrokerHarness) -> None:
     asks = harness.connect5("asks")
     asks.subscribe(("answers", 0))

@@ -151,6 +151,7 @@ def subscribe_slowly(harness, topic_filter, next_filter):
     return door, office
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("qos", [0, 1, 2])
 @pytest.mark.parametrize(
     "filters", [("$x/y", "$x/y"), ("$x/y", "other"), ("other", "$x/y"), ("$share/g/$x/y", "other")], ids=" then ".join

@@ -32,6 +32,7 @@ def intervals(harness, topic_filter="$replay/earliest/#"):
     return [message.all("message_expiry_interval") for message in reader.messages()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_publisher", [False, True])
 @pytest.mark.parametrize(("asked", "stored"), [(5, 5), (61, 60), (2**32 - 1, 60)])
 def test_the_shorter_interval_wins(harness, asked, stored, has_publisher):
@@ -86,6 +87,7 @@ def test_an_expired_message_can_still_be_fetched(harness, seconds):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_retained", [False, True])
 @pytest.mark.parametrize(("qos", "warnings"), [(1, 0), (2, 2)])
 def test_a_delivery_with_qos_2_causes_one_warning_for_each_entry(harness, caplog, qos, warnings, is_retained):

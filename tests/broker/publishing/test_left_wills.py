@@ -35,6 +35,7 @@ def wills_after_grace(harness):
     return len(harness.connect("reader").send(packets.subscribe(1, ("$replay/earliest/#", 0))).payloads())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after", "dead"),
     [("a", "x", 0), ("a", "", 1), ("ab", "x", 1), ("ab", "xy", 0), ("ab", "a", 1), ("ab", "xa", 0), ("abc", "bx", 1)],
@@ -49,6 +50,7 @@ def test_each_connection_cancels_one_will(harness, stop, before, after, dead):
     assert sorted(key[2:].decode() for key, _ in harness.storage.meta.items(b"w/")) == sorted(after)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "will",
     [None, ("other", b"offline", 1, True), ("state", b"gone", 1, True), (*WILL[:2], 0, True), (*WILL[:3], False)],
@@ -60,6 +62,7 @@ def test_a_different_will_cancels_nothing(harness, stop, will):
     assert wills_after_grace(harness) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("identity", "dead"),
     [(Identity("hub", "hub"), 0), (Identity("guest", "guest"), 1), (Identity("hub"), 1), (Identity(), 1)],
@@ -81,6 +84,7 @@ def test_a_client_that_has_left_again_cancels_nothing(harness, stop):
     assert wills_after_grace(harness) == 2  # those of a and y
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("client_id", "clean"), [("a", True), ("x", True), ("x", False)])
 def test_a_client_that_connects_twice_counts_once(harness, stop, client_id, clean):
     connect(harness, "a")
@@ -131,6 +135,7 @@ def test_a_successor_that_reconnects_replaces_no_second_will():
 # Runs that end before a will is due.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("returning", "dead"), [("ab", 0), ("a", 1)])
 def test_short_runs_leave_one_will_for_each_device(harness, stop, returning, dead):
     for run in range(6):
@@ -144,6 +149,7 @@ def test_short_runs_leave_one_will_for_each_device(harness, stop, returning, dea
     assert wills_after_grace(harness) == dead
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("event", "dead"),
     [("successor leaves", 1), ("successor dies", 2), ("client returns", 2), ("both leave", 0)],
@@ -174,6 +180,7 @@ def run_for(harness, seconds):
     return len(harness.connect("reader").send(packets.subscribe(1, ("$replay/earliest/#", 0))).payloads())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run_s", [10, 39])
 def test_a_will_delay_adds_up_over_short_runs(harness, stop, run_s):
     harness.connect5("a", **DELAYED)
@@ -185,6 +192,7 @@ def test_a_will_delay_adds_up_over_short_runs(harness, stop, run_s):
     assert published == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("client_ids", ["aaaa", "abcd"])
 def test_a_device_that_returns_late_in_each_run_gets_its_whole_delay_again(harness, stop, client_ids):
     for client_id in client_ids:

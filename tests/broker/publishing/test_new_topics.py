@@ -73,6 +73,7 @@ def effects_of(directory, codec, reads):
     return stored(harness, "fleet"), gateway.link.written, reader.link.written, set(harness.broker.core.devices.topics)
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted("switches off a compiled shortcut")
 @pytest.mark.parametrize("codec", [packets, packets5], ids=["3.1.1", "5"])
 @pytest.mark.parametrize("seed", seeds(8))

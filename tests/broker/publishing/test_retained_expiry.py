@@ -15,6 +15,7 @@ def stored_topics(harness):
     return sorted(message.topic_name for message in load_retained(harness.storage.meta))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("limit", [{"max_retained": 2}, {"max_retained_bytes": 22}])
 @pytest.mark.parametrize(("topic", "expected"), [("c", [b"b", b"c"]), ("a", [b"a", b"b"])])

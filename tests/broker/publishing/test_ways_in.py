@@ -19,6 +19,8 @@ from tests.broker.bundles import encode
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets, packets5
 
+pytestmark = pytest.mark.slow
+
 TOPIC, PREFIX = "a/1", "a/"
 PLACE = "the rule belongs at the top of Dispatcher._add_checked"
 
@@ -239,7 +241,6 @@ def test_a_key_that_the_shortcuts_do_not_know_sends_every_message_the_checked_wa
     check(harness, EntryOfTomorrow(b"a/#", "a", skips=example.value), example, way, since)
 
 
-@pytest.mark.slow
 def test_every_key_that_looks_at_messages_has_an_example_that_holds_for_every_way(tmp_path):
     keys = {field.name for field in fields(TopicEntry)} - KEYS_OF_LOGS
     assert keys == EXAMPLES.keys(), "add an example of the new key to EXAMPLES"

@@ -60,6 +60,7 @@ def catch_up(peer):
     return received(peer)
 
 
+@pytest.mark.slow
 def test_a_wider_filter_takes_over_what_the_narrow_one_has_missed(harness, interrupt):
     peer = lagging(harness, COMMAND)
     publish(harness, 1, topic=READING)
@@ -70,6 +71,7 @@ def test_a_wider_filter_takes_over_what_the_narrow_one_has_missed(harness, inter
     assert sorted(catch_up(interrupt(peer))) == [2, 3, 4]
 
 
+@pytest.mark.slow
 def test_a_narrower_filter_takes_over_only_its_own_topics(harness, interrupt):
     peer = lagging(harness, "plant/#")
     publish(harness, 1, topic=READING)
@@ -78,6 +80,7 @@ def test_a_narrower_filter_takes_over_only_its_own_topics(harness, interrupt):
     assert catch_up(interrupt(peer)) == [2]
 
 
+@pytest.mark.slow
 def test_topics_pass_through_a_chain_of_filters_only_if_each_matches_them(harness, interrupt):
     peer = lagging(harness, "plant/7/+")
     for number, topic in enumerate([COMMAND, "plant/7/set", "plant/8/cmd"]):
@@ -88,6 +91,7 @@ def test_topics_pass_through_a_chain_of_filters_only_if_each_matches_them(harnes
     assert sorted(catch_up(interrupt(peer))) == [0, 3]
 
 
+@pytest.mark.slow
 def test_a_filter_that_ends_and_begins_again_gets_nothing_from_before(harness, interrupt):
     peer = lagging(harness, COMMAND, READING)
     publish(harness, 1, topic=COMMAND)
@@ -104,6 +108,7 @@ def with_wide_filter_paused(harness, *others):
     return peer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ends", [False, True])
 def test_a_resumed_filter_does_not_repeat_what_another_one_has_got(harness, interrupt, ends):
     peer = with_wide_filter_paused(harness, COMMAND)
@@ -118,6 +123,7 @@ def test_a_resumed_filter_does_not_repeat_what_another_one_has_got(harness, inte
     assert sorted(catch_up(interrupt(peer))) == [1] + [3] * ends
 
 
+@pytest.mark.slow
 def test_a_new_filter_gets_what_a_paused_one_is_owed_on_its_topics(harness, interrupt):
     peer = with_wide_filter_paused(harness)
     subscribe(peer, COMMAND)
@@ -128,6 +134,7 @@ def test_a_new_filter_gets_what_a_paused_one_is_owed_on_its_topics(harness, inte
     assert received(peer) == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("paused", [COMMAND, "plant/+/cmd"])
 def test_a_wider_filter_does_not_skip_the_denied_messages_of_a_paused_one(harness, interrupt, paused):
     peer = subscribe(harness.connect("s", clean=False), "plant/#", paused)
@@ -143,6 +150,7 @@ def test_a_wider_filter_does_not_skip_the_denied_messages_of_a_paused_one(harnes
     assert sorted(received(peer)) == ([0, 3] if paused == COMMAND else [0, 2, 3])
 
 
+@pytest.mark.slow
 def test_a_denied_topic_of_a_paused_filter_holds_up_no_other_topic(harness, interrupt):
     peer = subscribe(harness.connect("s", clean=False), "plant/#", "plant/7/#")
     change(
@@ -157,6 +165,7 @@ def test_a_denied_topic_of_a_paused_filter_holds_up_no_other_topic(harness, inte
     assert sorted(received(peer)) == [0, 2]
 
 
+@pytest.mark.slow
 def test_more_denied_topics_than_are_held_singly_are_not_lost(harness, interrupt, monkeypatch):
     monkeypatch.setattr("highway.broker.sessions.online_reader.MAX_DENIED_TOPICS", 2)
     peer = subscribe(harness.connect("s", clean=False), "plant/#", "+/+/cmd", "lamp")
@@ -204,6 +213,7 @@ def test_the_removal_of_a_log_reports_nothing_that_an_overlapping_filter_has_got
     assert [message.topic for message in peer.drain()] == [f"$gap/all/{READING}"]
 
 
+@pytest.mark.slow
 def test_what_was_kept_for_a_narrow_filter_arrives_for_the_wider_one(tmp_path):
     harness = keeping.start(tmp_path)
     keeping.sleep(harness, topic_filter="door/lock")

@@ -68,6 +68,7 @@ def test_a_kill_repeats_no_message_that_was_acknowledged_before_its_resend(harne
     assert harness.connect("door", clean=False).drain() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("first_s", "last_s", "is_kept"), [(1, 3600, True), (3600, 1, False)])
 def test_a_kill_right_after_a_disconnect_keeps_its_session_expiry_interval(harness, first_s, last_s, is_kept):
     meter = harness.connect5("meter", clean_start=False, session_expiry_interval=first_s)

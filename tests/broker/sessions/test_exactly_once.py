@@ -147,6 +147,7 @@ def end_with_the_broker(harness: BrokerHarness, peer: FakeClient) -> None:
     harness.connect5("away", clean_start=False, session_expiry_interval=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leaves", [False, True])
 @pytest.mark.parametrize("ends", [end, end_with_disconnect, end_with_the_broker])
 def test_messages_that_an_ended_session_held_of_a_group_go_to_other_members_after_a_crash(

@@ -23,6 +23,7 @@ def hints(harness, name="pod"):
     return [event for event in events if not event.startswith("session ")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "clients"), [(1, 1), (1, 5), (40, 5)])
 @pytest.mark.parametrize(("qos", "remedy"), [(0, "subscribe with QoS 1"), (1, "min_qos: 1")])
 def test_a_lost_connection_after_qos_0_names_the_remedy(harness, caplog, qos, remedy, count, clients):
@@ -53,6 +54,7 @@ def test_a_clean_session_gets_no_hint(harness, group):
     assert not hints(harness)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["disconnect", "disconnect with an error", "shutdown", "min_qos"])
 def test_an_orderly_end_or_the_remedy_gives_no_hint(harness, how):
     harness.change_entries("other", min_qos=int(how == "min_qos"))

@@ -65,6 +65,7 @@ def test_a_user_with_too_many_idle_sessions_loses_the_oldest_ones_in_a_full_brok
     assert sessions(harness) == "ABCabefg"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", ["restart", "kill"])
 @pytest.mark.parametrize("expiry_ms", [None, 1_000_000])
 def test_a_start_keeps_the_order_in_which_clients_have_left(harness, stop, expiry_ms):

@@ -102,6 +102,7 @@ def test_entries_are_returned_as_they_were_added(inflight: Inflight) -> None:
     assert dict(inflight) == expected
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(1, 30), st.lists(st.integers(1, 65_535), max_size=20)), max_size=40))
 def test_packet_ids_in_use_are_never_assigned_again(steps: list[tuple[int, list[int]]]) -> None:
     inflight = Inflight(None, "")  # type: ignore[arg-type]
@@ -131,6 +132,7 @@ def record_bytes(harness: BrokerHarness, client_id: str) -> int:
     return max(sum(len(message.payload) for message in kept), stored)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["retained", "not logged"])
 @pytest.mark.parametrize("qos", [1, 2])
 def test_unacknowledged_messages_that_are_in_no_log_are_limited_by_their_size(

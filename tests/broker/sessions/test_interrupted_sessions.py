@@ -30,6 +30,7 @@ def run_and_cut(harness, off_s):
     harness.kill()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("runs", "is_present"), [(3, True), (4, False)])
 def test_the_expiry_counts_from_the_first_start_after_the_cut(harness, monkeypatch, runs, is_present):
     monkeypatch.setattr(all_sessions, "_STORED_TOGETHER", 2)
@@ -41,6 +42,7 @@ def test_the_expiry_counts_from_the_first_start_after_the_cut(harness, monkeypat
     assert [connect(harness, name) for name in "abcde"] == [is_present] * 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("returns", ["at once", "after its row was stored", "in a later run"])
 def test_a_client_that_has_returned_keeps_its_session_through_the_next_cut(harness, returns):
     connect(harness)

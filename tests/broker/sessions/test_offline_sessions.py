@@ -22,6 +22,7 @@ def harness(tmp_path):
     return start(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", STOPS)
 def test_retention_and_statistics_know_what_waits(harness, stop):
     sleep(harness)
@@ -44,6 +45,7 @@ def test_an_operator_sees_the_same_session_after_a_start(harness, stop):
         assert after[key] == before[key]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", STOPS)
 def test_subscriptions_keep_their_order_among_those_of_a_fleet(harness, stop):
     def shown():
@@ -59,6 +61,7 @@ def test_subscriptions_keep_their_order_among_those_of_a_fleet(harness, stop):
     assert shown() == names
 
 
+@pytest.mark.slow
 def test_subscriptions_that_a_release_stored_without_an_order_are_loaded_by_name(harness):
     names = [f"door/{number}" for number in range(30, 0, -1)]
     harness.connect("door", clean=False).send(packets.subscribe(1, *((name, 1) for name in names))).drop()
@@ -71,6 +74,7 @@ def test_subscriptions_that_a_release_stored_without_an_order_are_loaded_by_name
     assert [one["filter"] for one in filters] == sorted(names)
 
 
+@pytest.mark.slow
 def test_a_session_keeps_nothing_of_its_connection(harness):
     def bytes_after_a_wake(count):
         for name in map(str, range(count)):
@@ -90,6 +94,7 @@ def test_a_session_keeps_nothing_of_its_connection(harness):
     assert bytes_after_a_wake(50) < 50 * 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", STOPS)
 @pytest.mark.parametrize("topic_filter", ["door/#", "$share/g/door/#", "$replay/earliest/door/#"])
 def test_messages_in_flight_groups_and_replays_outlast_a_stop(harness, topic_filter, stop):
@@ -178,6 +183,7 @@ def test_a_replay_with_the_name_of_an_ordinary_subscription_keeps_its_position(h
     assert wake(harness)[0] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", STOPS)
 @pytest.mark.parametrize("is_full", [False, True])
 @pytest.mark.parametrize("alarms", [[], [b"fire"]])

@@ -40,6 +40,7 @@ def harness(tmp_path):
 # Order.
 
 
+@pytest.mark.slow
 @with_each_stop
 @pytest.mark.parametrize("filters", [["#"], ["dev/cmd", "dev/set", "own/1"]], ids=["wildcard", "exact"])
 @pytest.mark.parametrize(("window", "qos"), [(100, 1), (1, 1), (3, 2), (100, 0)])
@@ -60,6 +61,7 @@ def test_thousands_of_missed_messages_keep_their_order_across_logs(harness):
     assert numbers(wake(harness).drain()) == list(range(3000))
 
 
+@pytest.mark.slow
 @with_each_stop
 @pytest.mark.parametrize("waits_for_connack", [True, False])
 def test_a_set_point_never_steps_back_after_a_repeated_subscribe(harness, stop, waits_for_connack):
@@ -98,6 +100,7 @@ def read_while_busy(harness, device, topic):
     return got
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic_filter", ["dev/#", "$share/g/dev/#"])
 @pytest.mark.parametrize(("busy", "quiet"), [("dev/cmd", "dev/set"), ("dev/set", "dev/cmd")])
 def test_a_busy_log_starves_no_other(harness, topic_filter, busy, quiet):
@@ -129,6 +132,7 @@ def test_the_change_from_catching_up_to_live_is_logged(harness, caplog):
 # Subscribing again.
 
 
+@pytest.mark.slow
 @with_each_stop
 @pytest.mark.parametrize(
     ("before", "after"),
@@ -172,6 +176,7 @@ def test_unacknowledged_messages_survive_a_corrected_access_rule_and_a_crash(har
 # Open QoS 2 exchanges.
 
 
+@pytest.mark.slow
 @with_each_stop
 @pytest.mark.parametrize("topic_filter", ["dev/cmd", "$share/g/dev/cmd"])
 @pytest.mark.parametrize("obstacle", ["deleted", "too large"])
@@ -194,6 +199,7 @@ def test_an_open_qos_2_exchange_is_completed_if_its_message_cannot_be_resent(har
 # Notices.
 
 
+@pytest.mark.slow
 @with_each_stop
 @pytest.mark.parametrize("version", [4, 5])
 @pytest.mark.parametrize("topic_filter", ["dev/cmd", "$share/g/dev/cmd"])
@@ -218,6 +224,7 @@ def test_a_gap_notice_comes_until_it_is_acknowledged(harness, stop, version, top
     assert (numbers(got), gaps(got)) == ([2], set())
 
 
+@pytest.mark.slow
 @with_each_stop
 @pytest.mark.parametrize("topic_filter", ["own/1", "own/+", "$share/g/own/+"])
 @pytest.mark.parametrize("periods", [2, 10], ids=["emptied", "removed"])
@@ -305,6 +312,7 @@ def test_a_group_keeps_to_replay_rate(harness):
 # Options and limits.
 
 
+@pytest.mark.slow
 @with_each_stop
 @pytest.mark.parametrize("topic", ["dev/cmd", "own/1"])
 @pytest.mark.parametrize("is_online", [True, False])
@@ -321,6 +329,7 @@ def test_a_replay_may_end_in_the_future(harness, stop, topic, is_online):
     assert got[-1].topic.startswith("$end/")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("connection", "topic_filter", "qos", "options"),
     [
@@ -340,6 +349,7 @@ def test_the_limit_for_catching_up_does_not_slow_live_messages(harness, connecti
     assert len(device.drain()) == 30
 
 
+@pytest.mark.slow
 @with_each_stop
 def test_the_limit_for_catching_up_applies_to_missed_messages(harness, stop):
     configure(harness, catchup_bytes=Rate(2048, 1))
@@ -364,6 +374,7 @@ def test_a_reply_that_is_larger_than_the_client_accepts_is_refused(harness, requ
     assert code >= 0x80
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setup", [{"cache_bytes": 0}, {"ticks": True}, {"cache_bytes": 0, "ticks": True}], ids=str)
 @pytest.mark.parametrize("stop", ["restart", "crash"])
 def test_a_reader_of_several_logs_gets_on_without_a_cache_and_with_short_turns(setup, stop):

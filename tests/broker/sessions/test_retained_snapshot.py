@@ -28,6 +28,7 @@ def test_the_retained_message_of_a_topic_comes_before_those_below_it(harness: Br
     assert [message.topic for message in peer.drain()] == ["t/0", "t/0/1/0", "t/0/1/0/2/0"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["restart", "kill"])
 @pytest.mark.parametrize("qos", [1, 2])
 def test_unsent_retained_messages_are_sent_after_a_restart(harness: BrokerHarness, how: str, qos: int) -> None:

@@ -61,6 +61,7 @@ def skipped_gaps(messages):
     return [(gap["from"], gap["to"]) for gap in gaps if gap["reason"] == "skipped"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("then", [BrokerHarness.settle, BrokerHarness.restart, BrokerHarness.kill])
 @pytest.mark.parametrize("offset", [0, 1, 2])
 def test_only_the_skipped_message_is_left_out_and_only_for_its_client(tmp_path, offset, then):

@@ -58,6 +58,7 @@ def listed(harness):
     return {session.client_id: found.oldest for session, found in harness.broker.sessions.stuck.current().items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("qos", [1, 2])
 @pytest.mark.parametrize(
     "free",
@@ -135,6 +136,7 @@ def test_the_first_waiting_messages_of_all_logs_are_listed_in_order(tmp_path, re
     assert rows[4:] == [("other", offset, 2, False) for offset in range(4, 10)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("qos", [1, 2])
 @pytest.mark.parametrize("then", ["settle", "restart", "kill"])
 def test_a_skip_drops_one_message_for_one_session_and_leaves_a_notice(tmp_path, qos, then, caplog):
@@ -174,6 +176,7 @@ def test_a_client_that_has_forgotten_its_qos_2_exchanges_is_freed_without_a_loss
     assert packets.parse_publish(first, body).payload == b"stop"
 
 
+@pytest.mark.slow
 def test_a_retained_message_is_skipped_with_the_copies_of_all_wakes(tmp_path):
     harness = BrokerHarness(tmp_path)
     publish(harness, b"large", retain=True)
@@ -211,6 +214,7 @@ def test_a_refused_skip_leaves_the_client_connected(tmp_path, clean, topic_filte
     assert not pump.link.closed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("qos", [1, 2])
 @pytest.mark.parametrize("before", [0, 250])
 def test_the_largest_message_is_named_and_can_be_skipped_alone(tmp_path, qos, before):

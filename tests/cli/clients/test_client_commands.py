@@ -18,6 +18,7 @@ def closed_port():
         yield holder.getsockname()[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "message"),
     [

@@ -24,6 +24,7 @@ def backup(highway, data, tmp_path):
     return tmp_path / "the backup"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", [[], ["CHECKPOINT.a"], ["CHECKPOINT.a", "CHECKPOINT.b"]])
 def test_a_start_refuses_a_backup_and_changes_nothing(backup, lost):
     for name in lost:
@@ -35,6 +36,7 @@ def test_a_start_refuses_a_backup_and_changes_nothing(backup, lost):
     assert files_in(backup) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [["erase", "highway/#"], ["compact", "telemetry"], ["repair"]])
 def test_a_command_shows_its_plan_for_a_backup_but_does_not_apply_it(highway, backup, command):
     before = files_in(backup)
@@ -46,6 +48,7 @@ def test_a_command_shows_its_plan_for_a_backup_but_does_not_apply_it(highway, ba
     assert highway("log", *command, "--apply", "--data-dir", "restored").code == Exit.SUCCESS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [["log", "verify"], ["log", "dump", "telemetry"], ["export", "csv", "telemetry"], ["backup", "create", "second"]],
@@ -87,6 +90,7 @@ def test_a_copy_of_a_backup_opens_once_its_manifest_is_deleted(backup, tmp_path)
     storage.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("event", ["lock deleted", "checkpoint torn"])
 def test_a_copy_that_has_served_opens_despite_its_manifest(backup, tmp_path, event):
     copy = shutil.copytree(backup, tmp_path / "copy", ignore=shutil.ignore_patterns("MANIFEST.json"))

@@ -21,6 +21,8 @@ from tests.harness.demo_process import running_demo
 from tests.harness.http import request
 from tests.harness.timing import PATIENCE_S
 
+pytestmark = pytest.mark.slow
+
 READY = "The demo is ready"
 
 
@@ -63,7 +65,6 @@ def test_the_site_has_a_week_alarms_and_a_sensor_that_gets_its_missed_commands(t
         assert all(0 <= later - earlier <= 300 for earlier, later in pairwise(times))
 
 
-@pytest.mark.slow
 def test_the_demo_leaves_another_broker_and_its_ports_alone(tmp_path):
     def files():
         return {path: path.is_file() and path.read_bytes() for path in (tmp_path / "home").rglob("*")}
@@ -81,7 +82,6 @@ def test_the_demo_leaves_another_broker_and_its_ports_alone(tmp_path):
     assert files() == before
 
 
-@pytest.mark.slow
 def test_a_port_that_is_taken_after_the_check_is_replaced(monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as other:
         taken = other.getsockname()[1]
@@ -90,7 +90,6 @@ def test_a_port_that_is_taken_after_the_check_is_replaced(monkeypatch):
             assert not broker.http_url.endswith(f":{taken}")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("number", "after"), [(signal.SIGINT, "Starting"), (signal.SIGINT, READY), (signal.SIGHUP, READY)]
 )
@@ -109,7 +108,6 @@ def test_even_repeated_signals_leave_no_files(number, after, tmp_path):
     assert list(demo.home.iterdir()) == []
 
 
-@pytest.mark.slow
 def test_a_banned_sensor_says_so_and_gets_its_commands_after_the_ban(tmp_path):
     events = []
     with BrokerProcess(tmp_path) as broker, closing(Fleet(broker.port, int(time.time()), events.append)) as fleet:

@@ -7,6 +7,8 @@ import pytest
 
 from highway.cli.commands.devices import _first_rows
 
+pytestmark = pytest.mark.slow
+
 COUNT = 12_000
 STATES = ["silent", "ok"]
 

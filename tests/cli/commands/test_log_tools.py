@@ -38,6 +38,7 @@ def contents(data):
 # verify
 
 
+@pytest.mark.slow
 def test_an_intact_directory_is_verified_without_changes(highway, data):
     before = contents(data)
     ran = highway("log", "verify")
@@ -50,6 +51,7 @@ def test_an_intact_directory_is_verified_without_changes(highway, data):
     assert contents(data) == before, "`verify` changed a file"
 
 
+@pytest.mark.slow
 def test_verify_after_a_kill_shows_the_records_that_only_the_journal_has(highway, tmp_path):
     killed(tmp_path / "highway-data")
     ran = highway("log", "verify", "--json")
@@ -88,6 +90,7 @@ def test_only_the_named_logs_are_checked(highway, data):
     assert highway("log", "verify", "control", "telemetry").code == Exit.DAMAGED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pattern", "position", "words"),
     [
@@ -124,6 +127,7 @@ def test_a_damaged_journal_is_reported_with_the_offsets_of_all_its_logs(highway,
     assert contents(data) == before
 
 
+@pytest.mark.slow
 def test_a_damaged_frame_before_a_gap_is_counted_once(highway, tmp_path):
     data = killed(tmp_path / "highway-data")
     with_gap = open_storage(data)
@@ -152,6 +156,7 @@ def test_missing_and_truncated_segments_are_reported_as_losses(highway, data):
     assert short.endswith("..99")
 
 
+@pytest.mark.slow
 def test_a_torn_write_is_not_reported_as_damage(highway, tmp_path):
     data = torn(tmp_path / "highway-data")
     ran = highway("log", "verify")
@@ -199,6 +204,7 @@ def test_a_missing_data_directory_has_exit_code_3(words, highway):
     assert highway(*words) == (Exit.NOT_FOUND, "", f"Error: nowhere {NO_DATA_DIRECTORY}\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["verify", "dump", "gaps"])
 def test_an_unknown_log_has_exit_code_3(command, highway, data):
     ran = highway("log", command, "nope")
@@ -223,6 +229,7 @@ def offsets(out):
     return [int(line.split()[0]) for line in out.splitlines()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [stopped, killed])
 def test_dump_prints_every_record_in_order(make, highway, tmp_path):
     make(tmp_path / "highway-data")
@@ -236,6 +243,7 @@ def test_dump_prints_every_record_in_order(make, highway, tmp_path):
     assert time.endswith("Z")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "expected"),
     [
@@ -300,6 +308,7 @@ def test_dump_goes_on_after_an_unreadable_segment(highway, data, content):
     assert offsets(ran.out) == [*range(int(second.stem), 100)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [["--from", "soon"], ["--until", "@"], ["--topic", "a/#/b"], ["--limit", "0"]])
 def test_invalid_positions_are_reported(words, highway, data):
     ran = highway("log", "dump", "telemetry", *words)
@@ -309,6 +318,7 @@ def test_invalid_positions_are_reported(words, highway, data):
 # gaps and repair
 
 
+@pytest.mark.slow
 def test_gaps_lists_the_unused_offsets_of_an_unclean_stop(highway, tmp_path):
     data = killed(tmp_path / "highway-data")
     open_storage(data).close()
@@ -328,6 +338,7 @@ def test_gaps_works_without_a_checkpoint(highway, data):
     assert "no readable checkpoint" in ran.err
 
 
+@pytest.mark.slow
 def test_repair_of_an_intact_directory_changes_nothing(highway, data):
     before = contents(data)
     assert highway("log", "repair") == (0, "nothing to repair\n", "")
@@ -349,6 +360,7 @@ def damage_everything(data):
     return older
 
 
+@pytest.mark.slow
 def test_repair_without_apply_only_prints_its_plan(highway, data):
     damage_everything(data)
     before = contents(data)
@@ -361,6 +373,7 @@ def test_repair_without_apply_only_prints_its_plan(highway, data):
     assert contents(data) == before
 
 
+@pytest.mark.slow
 def test_a_broker_starts_without_damage_after_a_repair(highway, data):
     checkpoint = damage_everything(data)
     damaged = contents(data)
@@ -387,6 +400,7 @@ def test_a_broker_starts_without_damage_after_a_repair(highway, data):
         assert damaged[next(path for path in damaged if path.name == name)] in kept, "the replaced file was not kept"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("records", [20, 0])
 def test_repair_replaces_an_active_segment_without_a_header(highway, data, records):
     if not records:
@@ -410,6 +424,7 @@ def test_repair_replaces_an_active_segment_without_a_header(highway, data, recor
     assert offsets(highway("log", "dump", "telemetry").out) == [*range(100 - records), *range(100, 105)]
 
 
+@pytest.mark.slow
 def test_repair_moves_a_torn_write_to_the_quarantine(highway, tmp_path):
     data = torn(tmp_path / "highway-data")
     assert highway("log", "repair").code == 0, "a torn write is not damage"
@@ -421,6 +436,7 @@ def test_repair_moves_a_torn_write_to_the_quarantine(highway, tmp_path):
     assert offsets(highway("log", "dump", "telemetry").out) == list(range(95))
 
 
+@pytest.mark.slow
 def test_repair_is_refused_while_a_broker_runs(highway, tmp_path):
     data = tmp_path / "highway-data"
     storage = fill(data)
@@ -434,6 +450,7 @@ def test_repair_is_refused_while_a_broker_runs(highway, tmp_path):
     storage.close()
 
 
+@pytest.mark.slow
 def test_repair_stops_if_the_quarantine_is_full(highway, data, monkeypatch):
     monkeypatch.setattr("highway.storage.recovery.quarantine._MAX_BYTES", 10)
     flip(min(data.glob("logs/telemetry-*/*.idx")), 90)
@@ -444,6 +461,7 @@ def test_repair_stops_if_the_quarantine_is_full(highway, data, monkeypatch):
     assert contents(data) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("missing", ["", "a", "ab"])
 def test_repair_without_any_checkpoint_scans_everything(highway, data, missing):
     for slot in "ab":
@@ -479,6 +497,7 @@ def test_a_progress_bar_is_shown_only_on_a_terminal(highway, data, monkeypatch):
 # compact
 
 
+@pytest.mark.slow
 def test_compact_without_apply_only_prints_its_plan(highway, data):
     before = contents(data)
     ran = highway("log", "compact", "telemetry")
@@ -512,6 +531,7 @@ def test_compact_keeps_the_newest_of_each_topic_at_its_offset(highway, data):
     assert json.loads(highway("log", "compact", "telemetry", "--apply", "--json").out)["records"] == len(newest)
 
 
+@pytest.mark.slow
 def test_compact_is_refused_while_a_broker_runs(highway, tmp_path):
     data = tmp_path / "highway-data"
     storage = fill(data)

@@ -79,6 +79,7 @@ def refusal_of_start(data):
     return refusal.value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pattern", PARTS)
 def test_a_start_changes_nothing_until_the_disk_is_back(data, pattern):
     part = move_to_disk(data, pattern)
@@ -146,6 +147,7 @@ def test_the_advice_for_a_dead_disk_ends_the_refusal(highway, data, pattern, lea
     assert payloads_in(data) == ([b"3", b"4"] if pattern.startswith("logs") else [b"1", b"2", b"3", b"4"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pattern", PARTS)
 def test_an_empty_folder_of_the_same_disk_does_not_prevent_a_start(data, pattern):
     empty(*data.glob(pattern))
@@ -153,6 +155,7 @@ def test_an_empty_folder_of_the_same_disk_does_not_prevent_a_start(data, pattern
     assert payloads_in(data)[-1] == b"2"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_linked", [False, True])
 def test_a_mounted_disk_that_has_lost_its_only_log_does_not_prevent_a_start(data, mount_points, is_linked):
     if is_linked:
@@ -192,6 +195,7 @@ def test_a_link_needs_no_record_of_the_last_run(data):
         assert refusal_of_start(data).detail.startswith(f"{part} is empty")
 
 
+@pytest.mark.slow
 def test_a_restored_directory_does_not_wait_for_the_disks_of_the_original(highway, data, tmp_path):
     empty(move_to_disk(data, "logs"))
     assert highway("backup", "create", "--copy", "backup", "--data-dir", data).code == Exit.DAMAGED
@@ -203,6 +207,7 @@ def test_a_restored_directory_does_not_wait_for_the_disks_of_the_original(highwa
     assert read_last_run(restored).mounts == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pattern", PARTS)
 @pytest.mark.parametrize("command", [["erase", "plant/#"], ["compact", "other"]])
 def test_a_command_changes_nothing_until_the_disk_is_back(highway, data, pattern, command):

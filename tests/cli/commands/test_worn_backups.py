@@ -78,6 +78,7 @@ def backups(tmp_path):
 # Rotation.
 
 
+@pytest.mark.slow
 def test_only_the_oldest_unreadable_backup_is_spared(night, data, worn, tmp_path):
     old = [night(3) for _ in range(3)]
     for one in old:
@@ -87,6 +88,7 @@ def test_only_the_oldest_unreadable_backup_is_spared(night, data, worn, tmp_path
     assert backups(tmp_path) == [old[0], new]
 
 
+@pytest.mark.slow
 def test_an_intact_backup_is_preferred_to_an_unreadable_one(night, data, worn, tmp_path):
     older, intact, newer = (night(3) for _ in range(3))
     for one in older, newer:
@@ -106,6 +108,7 @@ def test_a_backup_with_a_damaged_segment_is_not_spared_for_its_read_error(night,
     assert backups(tmp_path) == [unreadable, new]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("newer_is", ["unreadable", "damaged"])
 def test_a_healthy_broker_gets_a_backup_on_a_full_disk(newer_is, night, worn, fill_disk, tmp_path):
     older, newer = night(7), night(7)
@@ -116,6 +119,7 @@ def test_a_healthy_broker_gets_a_backup_on_a_full_disk(newer_is, night, worn, fi
     assert backups(tmp_path) == [newer, new]
 
 
+@pytest.mark.slow
 def test_read_errors_alone_spare_no_backup(night, data, worn, fill_disk, tmp_path):
     older, newer = night(7), night(7)
     for one in data, older, newer:
@@ -125,6 +129,7 @@ def test_read_errors_alone_spare_no_backup(night, data, worn, fill_disk, tmp_pat
     assert backups(tmp_path) == [newer, new]
 
 
+@pytest.mark.slow
 def test_a_full_disk_keeps_the_unreadable_backup_of_a_damaged_broker(night, data, worn, fill_disk, tmp_path):
     older = night(7)
     flip(segment(data), 200)
@@ -198,6 +203,7 @@ def spoil(worn, backup, what):
         worn.make_unreadable(backup / what)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", ["segment", "folder", "CHECKPOINT.a", "FORMAT", "changed FORMAT", "missing FORMAT"])
 def test_a_bad_file_of_a_backup_is_damage_that_can_be_accepted(what, highway, backup, worn, tmp_path):
     spoil(worn, backup, what)
@@ -238,6 +244,7 @@ def test_a_disk_error_of_the_target_is_no_damage_of_the_backup(highway, backup, 
 # The files without messages.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "other"), [("LAST_RUN", "DEVICES"), ("DEVICES", "LAST_RUN")])
 @pytest.mark.parametrize("command", ["create", "restore"])
 def test_an_unreadable_file_without_messages_is_left_out(name, other, command, highway, data, backup, worn, tmp_path):

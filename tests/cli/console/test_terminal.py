@@ -31,6 +31,7 @@ def broker(tmp_path_factory):
         yield broker
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "lines"),
     [

@@ -20,7 +20,7 @@ from tests.harness.broker_process import ROOT
 from tests.harness.certificates import Authority
 from tests.harness.machine import needs_root
 
-pytestmark = needs_root
+pytestmark = [pytest.mark.slow, needs_root]
 USER, OTHER_GROUP = "daemon", "mail"  # every Linux has them
 TOKEN = "http: {token: {file: token}}"
 

@@ -64,6 +64,7 @@ def test_a_refused_token_is_explained_but_not_shown(acl_test, issuer):
         assert token[-20:] not in ran.out + ran.err.encode()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("claims", "request_", "note"),
     [

@@ -19,6 +19,8 @@ from tests.harness.guides import ROOT, blocks, section
 from tests.harness.machine import needs_root
 from tests.harness.network_site import follow_printed_steps, secrets_in
 
+pytestmark = pytest.mark.slow
+
 INIT = ("config", "init", "--network", "broker.example")
 SECRET_FILES = ("http-token", "passwd", "server.key")
 USER = "daemon"  # every Linux has it
@@ -43,7 +45,6 @@ def _any_umask(request):
     os.umask(earlier)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--https"]])
 def test_the_printed_commands_lead_to_a_tls_publish_and_its_chart(options, tmp_path):
     follow_printed_steps(tmp_path / "anna's site", options=options)

@@ -49,6 +49,7 @@ def write_site(folder, blocks):
     return folder / "highway.yaml"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", BLOCKS)
 def test_no_step_of_a_guide_gets_a_warning(page, tmp_path):
     for steps in range(1, len(BLOCKS[page]) + 1):

@@ -154,6 +154,7 @@ def bridge(keys):
     return f"bridges: {{up: {{addresses: ['127.0.0.1:1'], topics: [{{from: '$highway/connections/#', {keys}}}]}}}}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("section", "while_on", "while_off"),
     [

@@ -44,6 +44,7 @@ def load_last_good(settings, folder):
     return Source(folder / "last-good.yaml", environ={}).load()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rules", "settings", "expected"),
     [
@@ -85,6 +86,7 @@ def test_a_void_denial_loads_only_as_written(load, tmp_path, rules, settings, ex
     assert load_last_good(accepted, tmp_path).broker.acl == accepted.broker.acl
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rules", "settings"),
     [

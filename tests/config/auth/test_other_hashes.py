@@ -88,6 +88,7 @@ def test_the_list_of_users_names_the_hashes(tmp_path):
     assert [line.split()[:2] for line in lines] == [["user-0", "bcrypt"], ["user-1", "SHA-256,"]]
 
 
+@pytest.mark.slow
 def test_the_import_of_mosquitto_keeps_the_hashes(tmp_path):
     write_users(tmp_path / "users", HASHES)
     (tmp_path / "m.conf").write_text(f"listener 1883 127.0.0.1\npassword_file {tmp_path / 'users'}\n")

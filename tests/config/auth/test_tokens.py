@@ -35,6 +35,7 @@ def test_with_jwks_the_issuer_may_be_any_name(load):
     assert load(site("jwks: 'https://login.example/keys?p=app'", "our app")).auth.tokens.keys.file is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "problem"),
     [

@@ -104,16 +104,19 @@ def test_an_invalid_size_is_refused(value):
         parse_size(value)
 
 
+@pytest.mark.slow
 @given(st.integers(0, 10**12))
 def test_formatted_durations_can_be_parsed(milliseconds):
     assert parse_duration(format_duration(milliseconds)) == milliseconds
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**50))
 def test_formatted_sizes_can_be_parsed(size):
     assert parse_size(format_size(size)) == size
 
 
+@pytest.mark.slow
 @given(st.text(max_size=20) | st.integers() | st.booleans() | st.none())
 def test_any_value_is_a_number_or_raises_a_value_error(value):
     for parse in (parse_duration, parse_size):

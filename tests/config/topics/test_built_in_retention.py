@@ -51,6 +51,7 @@ def joining(settings, stored):
     return node.at_start
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("text", "expected"), SITES.items())
 def test_only_a_time_that_nobody_has_written_is_built_in(load, text, expected):
     settings, other_site = load(text), load("topics: [{topic: b/#}]\ndefaults: {retention: 3d}")

@@ -49,6 +49,7 @@ def test_a_filter_covered_by_several_others_is_found(wide, narrow, expected):
     assert covered(*wide, narrow=narrow) == expected
 
 
+@pytest.mark.slow
 @given(FILTERS, FILTERS)
 def test_a_filter_covers_another_exactly_if_it_matches_all_its_names(wide, narrow):
     escaping = [
@@ -57,6 +58,7 @@ def test_a_filter_covers_another_exactly_if_it_matches_all_its_names(wide, narro
     assert (covered(wide, narrow=narrow) is not None) == (not escaping)
 
 
+@pytest.mark.slow
 @given(st.lists(FILTERS, max_size=5), FILTERS)
 def test_a_covered_filter_matches_no_other_names(wide, narrow):
     if covered(*wide, narrow=narrow) is not None:
@@ -65,6 +67,7 @@ def test_a_covered_filter_matches_no_other_names(wide, narrow):
                 assert any(matches(topic_filter.encode(), name.encode()) for topic_filter in wide)
 
 
+@pytest.mark.slow
 def test_thousands_of_entries_are_compared_quickly():
     coverage = Coverage()
     for number in range(20_000):

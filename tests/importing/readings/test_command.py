@@ -86,6 +86,7 @@ def room(broker, tmp_path):
     return Room(broker, tmp_path)
 
 
+@pytest.mark.slow
 def test_a_topic_with_only_imported_readings_is_known(broker, room):
     room.write((1, 20))
     room.apply()
@@ -110,6 +111,7 @@ def test_a_bad_last_row_stores_nothing(room):
     assert room.readings() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topic", "remedy"), [("door/1", "`history: 10y`"), ("room/+", "wildcard"), ("$log/history", "reserved")]
 )
@@ -238,6 +240,7 @@ def test_replace_keeps_the_imports_of_other_sensors(room, broker, tmp_path):
     assert {"topic": other.topic, "temp": 1} in map(json.loads, ran.out.splitlines())
 
 
+@pytest.mark.slow
 def test_imports_are_found_in_the_former_entry_of_a_topic(room, broker, request):
     room.write((1, 1))
     room.apply()
@@ -314,6 +317,7 @@ def test_the_preview_lists_a_few_values_of_each_text_column(room):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("skew_ms", [-4, 4])
 def test_the_advice_after_a_parallel_run_leaves_each_reading_once(room, skew_ms):
     for hour in 3, 4, 5:
@@ -335,6 +339,7 @@ def test_filling_a_gap_or_adding_a_field_gets_no_warning_of_published_readings(r
     assert "published" not in str(room.apply()["notes"])
 
 
+@pytest.mark.slow
 def test_replace_is_not_advised_where_it_would_delete_another_field(room):
     room.file.write_text("time,temp,hum\n2025-01-01 5:00,20,55\n")
     room.apply("--field", "temp")
@@ -346,6 +351,7 @@ def test_replace_is_not_advised_where_it_would_delete_another_field(room):
     assert b"also deletes imported readings of temp" in room.run("--replace").out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_same_file", [False, True])
 def test_imports_that_run_at_once_store_their_common_rows_once(room, monkeypatch, is_same_file):
     room.write((1, 20), (2, 21))
@@ -432,6 +438,7 @@ def test_an_import_that_a_crash_has_interrupted_is_completed(room, broker, monke
     assert room.readings() == readings
 
 
+@pytest.mark.slow
 def test_a_file_that_would_displace_other_readings_is_refused(room):
     room.topic = "small/1"
     room.write(*((1, random.Random(seed).randbytes(30_000).hex()) for seed in range(40)))

@@ -42,7 +42,6 @@ def site():
 # A node has only a part of a group.
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("until", ["latest", "past", "soon"])
 def test_a_groups_replay_ends_after_its_messages(until):
     repeat({}, PUBLISH, ("export", layout.EVERYTHING, "$share", until, "reads"))

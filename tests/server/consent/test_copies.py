@@ -7,6 +7,8 @@ import pytest
 from highway.server.consent.copies import lost_copies
 from tests.broker.flood_protection.awaited_messages import command, sleep, start, wait
 
+pytestmark = pytest.mark.slow
+
 HOUR_MS = 3_600_000
 
 

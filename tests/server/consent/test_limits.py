@@ -15,6 +15,8 @@ from highway.server import reloader
 from tests.harness import commands
 from tests.history.edited_site import site  # noqa: F401
 
+pytestmark = pytest.mark.slow
+
 ENTRY = {"topic": "camera/#", "log": "camera", "retention": "90d"}
 COUNT = 40
 EDITS = {
@@ -56,7 +58,6 @@ def is_in_force(site, entry, storage):
     return left_after(site, 1) < COUNT
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("key", EDITS)
 @pytest.mark.parametrize("how", ["reload", "restart"])
 def test_a_limit_is_refused_then_held_and_applies_with_consent(full, key, how):
@@ -145,7 +146,6 @@ def test_without_a_record_of_the_last_run_the_limits_apply(full):
     assert (problems(full), left_after(full, 0)) == ([], 0)
 
 
-@pytest.mark.slow
 def test_a_restore_asks_again(full, tmp_path):
     backup, typo = tmp_path / "backup", ENTRY | {"retention": "3m"}
     full.stop()

@@ -45,7 +45,7 @@ from tests.sinks.mail_server import IGNORE_PGPY
 from tests.sinks.unpack.conftest import ENTRIES, sinks, stored
 
 # ruff: noqa: F811  the fixtures
-pytestmark = IGNORE_PGPY
+pytestmark = [pytest.mark.slow, IGNORE_PGPY]
 RENAME = ["reload", "--rename", "old", "new"]
 
 
@@ -82,7 +82,6 @@ def _in_notifications(web):
 KINDS = ["http", "postgresql", "influxdb", "kafka", "unpack", "notify"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("target", KINDS, indirect=True)
 def test_a_reload_hands_over_the_backlog_and_the_pause(new_site, target):
     section, numbers = target
@@ -98,7 +97,6 @@ def test_a_reload_hands_over_the_backlog_and_the_pause(new_site, target):
     assert numbers(site) == [0, 1, 2, 3, 4]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("target", KINDS, indirect=True)
 def test_after_a_start_the_advised_command_brings_the_backlog(new_site, target):
     section, numbers = target
@@ -112,7 +110,6 @@ def test_after_a_start_the_advised_command_brings_the_backlog(new_site, target):
     assert numbers(site) == [0, 1, 2, 3, 4]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("target", ["http", "kafka"], indirect=True)
 def test_after_a_start_a_sink_that_begins_at_the_oldest_message_repeats_nothing(new_site, target):
     section, numbers = target
@@ -124,7 +121,6 @@ def test_after_a_start_a_sink_that_begins_at_the_oldest_message_repeats_nothing(
     assert numbers(site) == [0, 1, 2, 3, 4]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("answer", "expected"), [(RENAME, [0, 1, 2, 3]), (["reload", "--allow-trim"], [0, 0, 1, 1, 2, 3])]
 )
@@ -140,7 +136,6 @@ def test_after_a_start_a_database_sink_waits_for_the_answer(new_site, database, 
     assert in_table(database) == expected
 
 
-@pytest.mark.slow
 def test_after_a_start_a_parquet_sink_waits_for_the_rename(new_site, tmp_path):
     section = sink(parquet={"directory": str(tmp_path)}, columns=COLUMNS)
     site = new_site(sinks={"old": section})
@@ -150,7 +145,6 @@ def test_after_a_start_a_parquet_sink_waits_for_the_rename(new_site, tmp_path):
     assert ask(site, "bridges/new")["client"] == client_id  # by which it knows the files of the old name
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 def test_dead_letters_and_refused_messages_belong_to_the_new_name(new_site, database, way):
     section = to_table(database, start="latest")
@@ -170,7 +164,6 @@ def test_dead_letters_and_refused_messages_belong_to_the_new_name(new_site, data
     assert in_table(database) == [0, 1, 100]
 
 
-@pytest.mark.slow
 def test_renaming_back_and_adding_the_old_name_again_write_nothing_twice(new_site, database):
     section = to_table(database)
     site = new_site(sinks={"old": section})
@@ -193,7 +186,6 @@ def test_renaming_back_and_adding_the_old_name_again_write_nothing_twice(new_sit
     assert in_table(database, "others") == [5, 6, 7]  # from where the old name has stopped
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("start", ["earliest", "latest"])
 @pytest.mark.parametrize("lagging", ["a", "b"])
 def test_two_names_become_one_and_both_backlogs_arrive(new_site, web, start, lagging):
@@ -212,7 +204,6 @@ def test_two_names_become_one_and_both_backlogs_arrive(new_site, web, start, lag
     assert set(in_web(web)) == {0, 1, 2}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_later", [False, True])
 def test_a_sink_gets_the_backlog_of_topics_that_it_has_passed_without_a_filter(new_site, web, is_later):
     old, narrow = to_web(web, topics=["plant/a"]), to_web(web, topics=["plant/b"])
@@ -226,7 +217,6 @@ def test_a_sink_gets_the_backlog_of_topics_that_it_has_passed_without_a_filter(n
     assert in_web(web) == [0, 1, 2, 3]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 def test_a_narrower_sink_needs_consent_and_gets_its_part(new_site, web, way):
     site = new_site(sinks={"old": to_web(web, start="latest")})
@@ -240,7 +230,6 @@ def test_a_narrower_sink_needs_consent_and_gets_its_part(new_site, web, way):
     assert in_web(web) == [0, 1, 2, 3]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 def test_the_advice_gives_no_backlog_to_the_successor_of_another_sink(new_site, web, way):
     site = new_site(sinks={"a": to_web(web), "b": to_web(web)})
@@ -258,7 +247,6 @@ def test_the_advice_gives_no_backlog_to_the_successor_of_another_sink(new_site, 
     assert "--rename b new-a" not in text
 
 
-@pytest.mark.slow
 def test_a_wrong_rename_changes_nothing(new_site, web):
     section = to_web(web)
     site = new_site(sinks={"old": section})
@@ -278,7 +266,6 @@ def test_a_wrong_rename_changes_nothing(new_site, web):
     assert in_web(web) == [0, 1, 2, 3]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 def test_sparkplug_data_is_decoded_with_a_birth_that_the_old_name_has_read(new_site, way):
     def send(kind, name, value):
@@ -297,7 +284,6 @@ def test_sparkplug_data_is_decoded_with_a_birth_that_the_old_name_has_read(new_s
     assert [one["speed"] for one in stored(site)["out/n"] if "speed" in one] == [0, 1, 2]
 
 
-@pytest.mark.slow
 def test_a_parquet_sink_knows_the_files_of_its_old_name(harness, tmp_path):
     files = tmp_path / "files"
     section = SinkSection.model_validate(sink(parquet={"directory": str(files), "period": "hour"}, columns=COLUMNS))

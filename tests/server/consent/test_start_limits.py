@@ -20,6 +20,8 @@ from highway.storage.log import retention
 from tests.harness import commands
 from tests.harness.broker_process import BrokerProcess, wait_until
 
+pytestmark = pytest.mark.slow
+
 ENTRY = {"topic": "a/#", "log": "a", "retention": "unlimited"}
 
 
@@ -44,7 +46,6 @@ def test_a_shorter_retention_waits_for_consent_at_a_start(broker):
     assert read_last_run(broker.data).logs["a"].retention_ms == 1000
 
 
-@pytest.mark.slow
 def test_compaction_with_consent_spares_its_log_from_a_lower_total(broker, caplog):
     broker.write_config({"topics": [ENTRY | {"cleanup": "compact"}], "storage": {"max_bytes": "1MiB"}})
     with highway.Broker(broker.config, allow_trim=True):
@@ -52,7 +53,6 @@ def test_compaction_with_consent_spares_its_log_from_a_lower_total(broker, caplo
         assert "storage.max_bytes deletes" not in caplog.text
 
 
-@pytest.mark.slow
 def test_a_lower_total_deletes_what_it_announces(broker):
     broker.write_config({"topics": [ENTRY], "storage": {"max_bytes": "1MiB", "reaper_interval": "2s"}})
     with broker:
@@ -62,7 +62,6 @@ def test_a_lower_total_deletes_what_it_announces(broker):
     assert int(deleted) < 100
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("free_bytes", [0, 2**30])
 @pytest.mark.parametrize("key", ["retention_bytes", "max_bytes"])
 def test_each_preview_warns_if_a_full_disk_costs_a_whole_segment(broker, monkeypatch, caplog, key, free_bytes):
@@ -82,7 +81,6 @@ def test_each_preview_warns_if_a_full_disk_costs_a_whole_segment(broker, monkeyp
         assert (warning in caplog.text) == warns("retention", "plan") == (not free_bytes)
 
 
-@pytest.mark.slow
 def test_offsets_that_a_restore_has_skipped_are_not_counted_as_messages(broker, tmp_path):
     create_backup(broker.data, tmp_path / "backup")
     shutil.rmtree(broker.data)
@@ -93,7 +91,6 @@ def test_offsets_that_a_restore_has_skipped_are_not_counted_as_messages(broker, 
     assert warning.endswith(" 100 messages of the log a")
 
 
-@pytest.mark.slow
 def test_the_built_in_configuration_deletes_nothing_from_a_directory_of_unknown_origin(broker):
     for name in (LAST_RUN, "last-good.yaml"):
         (broker.data / name).unlink()

@@ -8,6 +8,8 @@ from highway.errors import ReloadRefusedError
 from highway.foundations.stored_keys import UNNAMED_LOG
 from tests.history.edited_site import site  # noqa: F401
 
+pytestmark = pytest.mark.slow
+
 ENTRY = {"topic": "room/+", "log": "rooms", "retention": "7d"}
 RENAMED = ENTRY | {"log": "renamed"}
 

@@ -36,6 +36,7 @@ def warning(data, days_later=0):
     return overdue_backup(Source(data_dir=data).load(), time.time() + days_later * DAY_S)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [("rotate", "all"), ("create", "all/20260101T000000Z")])
 def test_a_backup_of_the_timer_ends_the_warning_for_two_days(words, data, timer, tmp_path):
     assert run(["backup", "create", "--data-dir", str(data), str(tmp_path / "by-hand")]) == 0

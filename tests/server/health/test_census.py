@@ -71,6 +71,7 @@ def test_a_probe_finds_a_stopped_subscriber_later_and_nothing_is_counted_unasked
     assert cpu.used_s == used_s
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("depth", "share"), [(Depth.PROBLEMS, 0.02), (Depth.LARGEST, 0.2), (Depth.ALL, 0.2)])
 def test_constant_polling_takes_a_bounded_share_of_the_cpu(harness, cpu, depth, share):
     census = fleet_with_stopped_subscriber(harness)
@@ -91,6 +92,7 @@ def test_a_finding_stays_during_the_next_count_and_ends_without_one(harness):
     assert far_behind(census) == []
 
 
+@pytest.mark.slow
 def test_estimates_after_a_crash_hide_no_stopped_subscriber(harness):
     fleet_with_stopped_subscriber(harness, 3 * MAX_CANDIDATES)
     harness.advance(1)
@@ -103,6 +105,7 @@ def test_estimates_after_a_crash_hide_no_stopped_subscriber(harness):
     assert far_behind(census) == ["billing"]
 
 
+@pytest.mark.slow
 def test_replays_with_larger_lags_hide_no_stopped_subscriber(harness):
     harness.connect("plant").send(packets.publish("reading", b"1") * 10)
     census = fleet_with_stopped_subscriber(harness, 0)
@@ -114,6 +117,7 @@ def test_replays_with_larger_lags_hide_no_stopped_subscriber(harness):
     assert far_behind(census) == ["billing"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("depth", Depth)
 @pytest.mark.parametrize("steps", range(1, 9))
 def test_sessions_and_groups_may_end_at_any_step(harness, monkeypatch, depth, steps):

@@ -7,6 +7,8 @@ import pytest
 from highway.server.health import compacted_logs
 from tests.broker.flood_protection.awaited_messages import command, start, wait
 
+pytestmark = pytest.mark.slow
+
 HOUR_S = 3600
 
 

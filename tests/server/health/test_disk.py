@@ -1,7 +1,11 @@
 """The measurements of the disk, on a whole broker."""
 
+import pytest
+
 from tests.harness.broker_process import wait_until
 from tests.server.health.running_site import METERS
+
+pytestmark = pytest.mark.slow
 
 
 def test_the_history_from_before_a_restart_does_not_count_as_growth(site):

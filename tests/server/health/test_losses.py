@@ -13,7 +13,7 @@ from tests.server.health.examples import EXAMPLES, GOOD, RENAMED, REQUIRED
 from tests.server.health.running_site import DAY_S, METERS
 from tests.sinks.mail_server import IGNORE_PGPY
 
-pytestmark = IGNORE_PGPY
+pytestmark = [pytest.mark.slow, IGNORE_PGPY]
 
 
 def losses(site):
@@ -24,7 +24,6 @@ def losses(site):
     "kind",
     [ProblemKind.FORWARDER_LOSS, ProblemKind.ALARM_CHECK_LOSS, ProblemKind.HISTORY_LOSS, ProblemKind.HISTORY_CUT],
 )
-@pytest.mark.slow
 def test_a_loss_outlasts_a_restart_and_a_reload_and_is_notified_once(site, kind):
     with EXAMPLES[kind](site) as words:
         wait_until(lambda: site.settled_mails(words))
@@ -53,7 +52,6 @@ def test_a_notification_that_was_not_delivered_is_sent_after_a_restart(site):
         assert len(site.settled_mails(words)) == 1
 
 
-@pytest.mark.slow
 def test_a_loss_that_goes_on_is_one_finding_and_a_later_one_counts_from_zero(site):
     examples.start_with_paused_sink(site)
     for total, hours_later, recent in (2, 0, 2), (4, 20, 4), (6, 20, 6), (8, 24, 2):
@@ -65,7 +63,6 @@ def test_a_loss_that_goes_on_is_one_finding_and_a_later_one_counts_from_zero(sit
         assert losses(site) == [f"Sink billing has lost {recent} messages"]
 
 
-@pytest.mark.slow
 def test_a_loss_at_the_start_is_reported_without_the_counter_of_an_earlier_release(site):
     examples.start_with_paused_sink(site)
     site.reloader.bridges.by_name["billing"].positions.memory.lost = 1000

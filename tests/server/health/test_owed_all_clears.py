@@ -43,6 +43,7 @@ def run(harness, *periods, sink="phone"):
     return phone
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "start", [[], [(60, DOWN)], [(RETURN_S - 10, []), (60, DOWN)]], ids=["solved", "slow modem", "brief return"]
 )

@@ -77,6 +77,7 @@ def test_a_node_warns_of_the_readings_of_another(site):
         wait_until(lambda: site.found(ProblemKind.UNDATED))
 
 
+@pytest.mark.slow
 def test_the_warning_ends_after_a_day_also_in_the_log_of_one_topic(site):
     site.start(topics=[TIMED | {"per_topic": True}])
     site.publish(GERMAN)

@@ -15,6 +15,8 @@ from tests.harness.broker_process import free_port, wait_until
 from tests.harness.http import ask, request
 from tests.harness.publisher import publish_all
 
+pytestmark = pytest.mark.slow
+
 TOPICS = [
     {"topic": "cold/+", "log": "cold", "fields": {"temp": {"alarm": {"above": -15}}}},
     {"topic": "mail/#", "log": "mail", "expires_after": "1d", "mailbox": "mail/%c/#"},

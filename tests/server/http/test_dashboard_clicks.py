@@ -12,6 +12,8 @@ from tests.harness.publisher import publish_all
 from tests.harness.staff import http_with_staff, token_of
 from tests.server.http.sites import site, troubled_day
 
+pytestmark = pytest.mark.slow
+
 AIMED, OTHER = "700001", "700002"  # names that also serve as offsets
 # Clicks at a button's place in the instant in which another action appears there, however busy the machine is.
 CLICK_WHEN_DISPLACED = """(button) => {

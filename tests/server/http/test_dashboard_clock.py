@@ -11,6 +11,8 @@ from highway.server.http.application import DASHBOARD
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.timing import PATIENCE_S
 
+pytestmark = pytest.mark.slow
+
 TOPICS = [{"topic": "cold/+", "log": "cold", "time_field": "ts", "fields": {"temp": {"alarm": {"above": -15}}}}]
 HALF_AN_HOUR = re.compile(r"(?<![\d.])3\d min")
 JUST_NOW = re.compile(r"(?<![\d.])([1-9][\d.]* m?s|\d min)")

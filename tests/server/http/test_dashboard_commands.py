@@ -7,6 +7,8 @@ from tests.harness.broker_process import BrokerProcess
 from tests.harness.http import ask
 from tests.harness.staff import ask_as, http_with_staff, token_of
 
+pytestmark = pytest.mark.slow
+
 TOPICS = [
     {"topic": "commands/#", "log": "commands", "expires_after": "7d", "mailbox": "commands/%c/#"},
     {"topic": "levels/+", "log": "levels"},

@@ -12,6 +12,8 @@ from tests.harness.publisher import publish_all
 from tests.harness.timing import PATIENCE_S
 from tests.server.http.viewers import NOTE_TEXTS, download_rows, download_text, drawn, tip_at, viewer
 
+pytestmark = pytest.mark.slow
+
 BERLIN = ZoneInfo("Europe/Berlin")
 TODAY = datetime(2025, 11, 2, 12, tzinfo=BERLIN)
 SEPTEMBER = int(datetime(2025, 9, 1, tzinfo=BERLIN).timestamp())

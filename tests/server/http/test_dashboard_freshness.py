@@ -10,6 +10,8 @@ from tests.harness.fault_proxy import FaultProxy
 from tests.harness.publisher import publish_all
 from tests.harness.timing import PATIENCE_S
 
+pytestmark = pytest.mark.slow
+
 TOPICS = [{"topic": "cold/+", "log": "cold", "fields": ["temp"]}]
 # Runs a Refresher whose loads take the given times, and collects the pauses between them in seconds.
 RECORD_PAUSES = """async ([pace, durations]) => {

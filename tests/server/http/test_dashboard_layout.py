@@ -31,7 +31,7 @@ def broker(tmp_path_factory, http_port):
         yield process
 
 
-pytestmark = pytest.mark.usefixtures("broker")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("broker")]
 
 
 @pytest.mark.parametrize("width", [390, 320])

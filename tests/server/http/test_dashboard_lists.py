@@ -52,7 +52,7 @@ def broker(tmp_path_factory, http_port):
         yield process
 
 
-pytestmark = pytest.mark.usefixtures("broker")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("broker")]
 
 
 def test_a_hot_sensor_that_is_silent_is_counted_and_listed_under_alarm(show):

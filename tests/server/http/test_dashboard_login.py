@@ -9,6 +9,8 @@ from tests.harness.broker_process import BrokerProcess
 from tests.harness.staff import http_with_staff, token_of
 from tests.harness.timing import PATIENCE_S
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def broker(tmp_path_factory, http_port):

@@ -11,6 +11,8 @@ from tests.harness.broker_process import BrokerProcess
 from tests.harness.publisher import publish_all
 from tests.server.http.viewers import NOTE_TEXTS, download_rows, drawn, tip_at, viewer
 
+pytestmark = pytest.mark.slow
+
 OCTOBER = int(datetime(2025, 10, 1, tzinfo=UTC).timestamp())
 HOUR, DAY = 3600, 86_400
 DOOR = {"time_field": "ts", "fields": {"door": {"type": "text"}}}

@@ -12,6 +12,8 @@ from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.http import ask
 from tests.harness.publisher import publish_all
 
+pytestmark = pytest.mark.slow
+
 HOUR = 3600
 WIDTH = 200  # of a trend, in SVG units
 TIMED = {"time_field": "ts"}

@@ -9,6 +9,8 @@ from tests.harness.http import ask
 from tests.harness.publisher import publish_all
 from tests.harness.staff import http_with_staff, token_of
 
+pytestmark = pytest.mark.slow
+
 TOPICS = [
     {"topic": "mail/#", "log": "mail", "expires_after": "1d", "mailbox": "mail/%c/#"},
     {"topic": "t/+/mail/#", "log": "tenant-mail", "expires_after": "1d", "mailbox": "t/+/mail/%c/#"},

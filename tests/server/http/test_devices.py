@@ -42,6 +42,7 @@ def listed(data, *words):
     return {row["topic"] or row["client"]: row for row in map(json.loads, ran.out.splitlines())}
 
 
+@pytest.mark.slow
 def test_a_silent_sensor_needs_attention_until_it_sends_or_is_forgotten(tmp_path, monkeypatch):
     monkeypatch.setattr(watching, "CHECK_S", 0.01)
     monkeypatch.setattr(watching, "_BLOCK_OFFSETS", 1)
@@ -68,6 +69,7 @@ def test_a_silent_sensor_needs_attention_until_it_sends_or_is_forgotten(tmp_path
         assert list(listed(tmp_path)) == ["farm/1", "road/1"]
 
 
+@pytest.mark.slow
 def test_sensors_behind_a_gateway_have_the_time_at_the_gateway(tmp_path):
     last_ms = store_yesterday(tmp_path)
     with Broker({"topics": TOPICS}) as centre:
@@ -206,6 +208,7 @@ def test_a_reload_applies_silent_after(tmp_path):
         assert listed(broker.data)["road/1"]["state"] == "silent"
 
 
+@pytest.mark.slow
 def test_deleting_a_retained_message_is_no_sign_of_life(tmp_path):
     last_ms = store_yesterday(tmp_path)
     broker = Broker({"topics": TOPICS, "storage": SMALL_FILES}, data_dir=tmp_path)
@@ -272,6 +275,7 @@ def test_each_row_names_the_ban_that_stops_its_device(tmp_path):
         assert bans() == {"a": ("user", "sensor"), "b": ("user", "sensor"), "c": ("client", "own"), "d": None}
 
 
+@pytest.mark.slow
 def test_an_open_alarm_shows_in_status_devices_and_metrics_until_it_is_forgotten(tmp_path):
     topics = [{"topic": "cold/+", "log": "cold", "fields": {"temp": {"unit": "°C", "alarm": {"above": -15}}}}]
     broker, socket = Broker({"topics": topics, "storage": SMALL_FILES}, data_dir=tmp_path), tmp_path / "admin.sock"

@@ -13,6 +13,8 @@ from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 from tests.harness.commands import highway
 from tests.harness.http import ask
 
+pytestmark = pytest.mark.slow
+
 TOPICS = [{"topic": "cold/+", "log": "cold", "fields": {"temp": {"unit": "°C", "alarm": {"above": 5}}}}]
 SHOWN = {"cold/a": (5.7222222222222, "5.72"), "cold/b": (5.0012345, "5.001"), "cold/c": (4.9987654, "4.999")}
 PROBLEM = Alarm(b"site7/$highway/alarms/$SYS/health", "read-only", "equals", 1, 1, "The disk <b>is</b> full", "error")

@@ -11,6 +11,8 @@ from tests.harness.staff import token_of
 
 from .centre import FULL_DISK, centre
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def broker(tmp_path_factory, http_port):

@@ -86,6 +86,7 @@ def test_history_joins_the_logs_that_a_topic_has_used(tmp_path: Path) -> None:
         assert history(**{"from": "@4000000000000"}) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["MAX_SERIES", "MAX_INTERVALS", "MAX_TOPIC_BYTES", "MAX_QUERY_S"])
 def test_a_query_above_a_limit_is_refused_with_advice(monkeypatch, limit):
     monkeypatch.setattr(handlers, limit, 0)
@@ -198,6 +199,7 @@ def sensors():
         yield publish, ask
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failed", [{"temp": None}, {"temp": "nan"}, {"temp": "defect"}, {}])
 def test_the_default_field_is_the_same_in_every_range(sensors, failed):
     publish, ask = sensors

@@ -227,6 +227,7 @@ def embedded(site):
     return Broker({"http": {"port": site.port, "tls": {"certfile": str(site.certificate.both)}}})
 
 
+@pytest.mark.slow
 def test_without_a_token_only_the_https_origin_of_the_port_has_access(site):
     with embedded(site) as broker:
         assert broker.http_url == f"https://127.0.0.1:{site.port}"
@@ -234,6 +235,7 @@ def test_without_a_token_only_the_https_origin_of_the_port_has_access(site):
         assert site.status_of("/api/v1/status", {"Origin": f"http://127.0.0.1:{site.port}"}) == 403
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start", [b"", b"\x16\x03\x01"])
 def test_silent_connections_give_way_to_new_ones(site, monkeypatch, start):
     monkeypatch.setattr("highway.server.network.limits.MAX_HTTP_CONNECTIONS", 2)
@@ -246,6 +248,7 @@ def test_silent_connections_give_way_to_new_ones(site, monkeypatch, start):
         assert is_closed(silent[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start", [b"", b"\x16\x03\x01"])
 def test_silent_connections_time_out(site, monkeypatch, start):
     monkeypatch.setattr("highway.server.http.tls.HANDSHAKE_S", 0.05)

@@ -6,6 +6,8 @@ from tests.harness.broker_process import BrokerProcess
 from tests.harness.http import request
 from tests.harness.publisher import publish_all
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("path", ["sessions", "sessions/door", "devices?search=door"])
 def test_the_first_answer_after_a_restart_is_exact(tmp_path, path):

@@ -16,6 +16,7 @@ def rates(arrivals: dict[int, int], seconds: int) -> list[float]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("interval_s", "messages"), [(1, 2500), (1, 1), (10, 3), (600, 1), (300, 1000), (3600, 1)])
 def test_regular_senders_have_their_rate_also_between_two_messages(interval_s: int, messages: int) -> None:
     seconds = max(100, 14 * interval_s)
@@ -29,6 +30,7 @@ def test_a_fleet_that_sends_for_some_seconds_of_each_minute_never_reads_zero() -
     assert all(8 < rate < 12 for rate in found[600:])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("interval_s", "noticed_s"), [(1, 20), (600, 1801)])
 def test_the_rate_is_zero_when_the_senders_have_stopped(interval_s: int, noticed_s: int) -> None:
     last = 100 * interval_s

@@ -9,6 +9,8 @@ from playwright.sync_api import expect
 
 from tests.harness.broker_process import BrokerProcess
 
+pytestmark = pytest.mark.slow
+
 FIELDS = {"temp": {"alarm": {"above": -15}}}
 TOPICS = [
     {"topic": "cold/+", "log": "cold", "fields": FIELDS},

@@ -11,8 +11,9 @@ from highway.storage.journal.journal import Journal
 from tests.harness.http import request
 from tests.server.health.running_site import Site
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_a_confirmed_pause_or_resumption_is_already_on_a_slow_disk(tmp_path, monkeypatch):
     write = Journal._write
 

@@ -17,6 +17,8 @@ from tests.jetstream.cluster import Cluster
 from tests.jetstream.load import with_long_lease
 from tests.server.health.running_site import Site
 
+pytestmark = pytest.mark.slow
+
 WARNING = "warning: the change is in effect, but a restart may undo it until it is stored: "
 
 
@@ -42,7 +44,6 @@ def state_at(node):
     return request(node.data / "admin.sock", "/api/v1/bridges/up").json().get("state")
 
 
-@pytest.mark.slow
 def test_a_pause_without_a_quorum_warns_at_each_node_and_survives_a_later_failover(tmp_path):
     cluster = Cluster(tmp_path, sinks={"up": {"topics": ["in/#"], "unpack": {"each": "tags", "to": "out/{id}"}}})
     survivor, *lost = cluster.servers

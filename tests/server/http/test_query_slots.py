@@ -16,10 +16,11 @@ from tests.harness.http import request
 from tests.harness.publisher import publish_all
 from tests.harness.timing import PATIENCE_S
 
+pytestmark = pytest.mark.slow
+
 TOPICS = [{"topic": "cold/+", "log": "cold", "fields": {"temp": {"alarm": {"above": 5}}}}]
 
 
-@pytest.mark.slow
 def test_last_values_are_found_while_charts_take_all_their_slots(monkeypatch):
     reading, may_read, read = [], threading.Event(), history._Query._read
 
@@ -47,7 +48,6 @@ def test_last_values_are_found_while_charts_take_all_their_slots(monkeypatch):
             may_read.set()
 
 
-@pytest.mark.slow
 def test_downloads_that_nobody_reads_give_their_slots_back_and_end_with_an_error(monkeypatch):
     monkeypatch.setattr(published, "MAX_STALL_S", 0.1)
     port = free_port()

@@ -11,6 +11,8 @@ from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.publisher import publish_all
 from tests.server.http.painting import PAINTED
 
+pytestmark = pytest.mark.slow
+
 NOW, DAY = int(time.time()), 86_400
 MODE = {"mode": {"type": "text"}}
 TOPICS = [

@@ -298,6 +298,7 @@ def test_the_command_sets_kept_secrets_from_a_table_or_from_json(site):
     assert highway("users", "set", "--file", site.directory / "passwd", stdin=table.encode()).code == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("last_line", "message"),
     [

@@ -92,6 +92,7 @@ def load(tmp_path_factory):
     return load
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("site", RESTRICTED)
 def test_every_login_and_rule_locks_a_port_without_a_token(load, site):
     locked = load(f"{RESTRICTED[site]}\nhttp: {{}}")
@@ -109,6 +110,7 @@ def test_a_site_that_is_open_to_local_programs_needs_no_token(load, site):
     assert advice_in(settings.warnings) == []
 
 
+@pytest.mark.slow
 def test_a_locked_port_serves_only_the_dashboards_files_and_the_health_checks(caplog):
     port = free_port()
     with Broker({"auth": RULES, "http": {"port": port}}) as broker:

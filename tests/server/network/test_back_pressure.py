@@ -11,10 +11,11 @@ from tests.harness.log_reader import read_log
 from tests.harness.raw_client import PUBACK
 from tests.harness.timing import PATIENCE_S
 
+pytestmark = pytest.mark.slow
+
 MIB = 1024 * 1024
 
 
-@pytest.mark.slow
 def test_memory_stays_bounded_and_publishers_wait_while_segments_cannot_be_written(tmp_path: Path) -> None:
     switch = tmp_path / "hang"
     broker = BrokerProcess(tmp_path, memory_budget="8MiB")

@@ -97,6 +97,7 @@ def with_backlog(tmp_path, kind, count, qos=0, keep_alive=0):
 KINDS = [(kind, qos) for kind in ("missed", "replay", "retained") for qos in (0, 1, 2)] + [("resent", 1), ("resent", 2)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "qos"), KINDS)
 def test_a_backlog_fills_a_slow_link_but_not_its_queue(tmp_path, kind, qos):
     sensor = Sensor(*with_backlog(tmp_path, kind, 1200, qos))
@@ -114,6 +115,7 @@ def test_the_first_64_kib_precede_the_puback_of_a_returning_sensor(tmp_path):
     assert sensor.before_puback == pytest.approx(64 * 1024 / len(packets.publish(TOPIC, PAYLOAD % 0)), abs=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["missed", "replay", "retained"])
 @pytest.mark.parametrize(("keep_alive", "size"), [(0, 65_536), (26, 65_536), (15, 37_500), (1, 14_336)])
 def test_the_first_part_of_a_backlog_is_written_at_once(tmp_path, kind, keep_alive, size):
@@ -121,6 +123,7 @@ def test_the_first_part_of_a_backlog_is_written_at_once(tmp_path, kind, keep_ali
     assert 0 <= len(sensor.queue) - (65_536 if kind == "missed" else size) < 1000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("keep_alive", "longest_s"), [(2, 1.6), (3, 1.6), (6, 2.1), (9, 3.1), (60, 4.1)])
 def test_a_pingresp_waits_for_a_fraction_of_a_short_keep_alive(tmp_path, keep_alive, longest_s):
     sensor = Sensor(*with_backlog(tmp_path, "replay", 2000, keep_alive=keep_alive))
@@ -140,6 +143,7 @@ def test_a_short_keep_alive_does_not_slow_down_a_fast_link(tmp_path, round_trip_
     assert sensor.acknowledged > 14_000 * (2**5 - 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay_s", [1, 2])
 def test_acks_that_wait_behind_an_upload_do_not_starve_a_fast_link(tmp_path, delay_s):
     sensor = Sensor(*with_backlog(tmp_path, "replay", 6000), rate=10**6, round_trip_s=0.05)

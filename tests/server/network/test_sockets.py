@@ -147,6 +147,7 @@ def test_a_quiet_fleet_never_waits(server):
         server.loop.advance(5 * MS)
 
 
+@pytest.mark.slow
 def test_many_clients_that_each_wait_for_their_answer_never_wait(server):
     fleet = [server.connect() for _ in range(2 * MIN_SOCKETS)]
     for _ in range(int(3 * WINDOW_S / MS)):

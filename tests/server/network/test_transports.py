@@ -30,6 +30,7 @@ def test_every_listener_is_announced(broker: BrokerProcess, ports: dict[str, int
         assert f"highway: {text.format(ports[name])} ({name})" in broker.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("listener", KINDS)
 def test_paho_publishes_and_subscribes(
     broker: BrokerProcess, ports: dict[str, int], authority: Authority, listener: str
@@ -106,6 +107,7 @@ def test_a_subscriber_that_does_not_read_gets_everything_later(dial: Callable[..
     assert {len(message.payload) for message in got} == {4 + len(payload)}
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere the kernel takes as much as its send buffer holds")
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("prefix", ["", "$replay/earliest/"])

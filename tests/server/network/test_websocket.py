@@ -347,6 +347,7 @@ def test_the_broker_sends_a_close_frame_and_waits_for_the_answer(client: RawClie
     assert socket.read_frame() is None
 
 
+@pytest.mark.slow
 def test_each_packet_has_a_frame_of_its_own(client: RawClient, dial: Callable[..., RawClient]) -> None:
     client.subscribe(("turn/#", 0))
     publisher = dial("local")

@@ -27,6 +27,7 @@ def answer_to(site, opening, seconds):
 # Busy plugins.
 
 
+@pytest.mark.slow
 @both_plugins
 @pytest.mark.parametrize("style", ["blocking", "pooled"])
 def test_patient_clients_outlast_both_timeouts_behind_others(site, plugin, style):
@@ -39,6 +40,7 @@ def test_a_remote_plugin_gets_many_questions_at_once(site):
     site.admits(site.fleet(50, spread_s=0), within_s=2.5)
 
 
+@pytest.mark.slow
 @both_plugins
 def test_clients_wait_at_the_bound_of_open_questions(site, plugin, monkeypatch):
     monkeypatch.setattr(plugin_questions, "MAX_RUNNING", 3)
@@ -90,6 +92,7 @@ def test_a_kept_answer_ends_with_plugin_cache_or_a_reload(site, plugin, is_reloa
     assert answer_to(site, connect("sensor"), 3) > UNAVAILABLE
 
 
+@pytest.mark.slow
 @both_plugins
 def test_the_questions_of_departed_clients_do_not_pile_up(site, plugin):
     backend = Backend(1, "blocking")
@@ -103,6 +106,7 @@ def test_the_questions_of_departed_clients_do_not_pile_up(site, plugin):
 # Timeouts.
 
 
+@pytest.mark.slow
 @both_plugins
 @pytest.mark.parametrize(("codec", "code"), [(packets, UNAVAILABLE), (packets5, UNAVAILABLE_5)], ids=["v3", "v5"])
 def test_a_login_that_times_out_gets_server_unavailable_and_is_not_cached(site, plugin, codec, code):
@@ -146,6 +150,7 @@ def test_an_mqtt3_publish_waits_unacknowledged_until_the_plugin_recovers(site, q
     assert (sensor.bodies(acknowledgement), site.stored()) == ([b"\0\1", b"\0\2"], [b"sensor", b"second"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transport", ["tcp", "tls", "ws"])
 def test_the_questions_end_when_an_mqtt3_client_leaves_a_hung_plugin(site, transport):
     backend = Backend(0)
@@ -202,6 +207,7 @@ def test_a_subscription_is_refused_after_a_timeout_and_the_next_one_asks_again(s
     assert [body[-1] for body in sensor.bodies(SUBACK)] == [0x80, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic_filter", ["office/#", "$share/workers/office/#", "$replay/earliest/office/#"])
 def test_a_delivery_waits_until_the_plugin_recovers(site, topic_filter):
     backend = Backend(0)

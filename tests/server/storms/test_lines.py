@@ -16,6 +16,7 @@ def occupy_handshake_thread(site, signature_s):
     return [site.dial(connect(f"begun-{number}")) for number in range(FIRST_STEPS_PER_THREAD)]
 
 
+@pytest.mark.slow
 def test_a_short_burst_is_served_in_order_of_arrival(site):
     site.start("tls")
     occupy_handshake_thread(site, 0.03)
@@ -26,6 +27,7 @@ def test_a_short_burst_is_served_in_order_of_arrival(site):
     assert site.stored() == [name.encode() for name in names(8)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transport", ["tls", "tcp"])
 def test_a_patient_client_gets_in_while_newer_ones_keep_arriving(site, transport):
     site.start(transport, connect_rate_per_address=Rate(5, 1) if transport == "tcp" else None)
@@ -38,6 +40,7 @@ def test_a_patient_client_gets_in_while_newer_ones_keep_arriving(site, transport
     assert len(fleet.missing) > 15
 
 
+@pytest.mark.slow
 def test_the_wait_for_a_handshake_does_not_count_towards_connect_timeout(site):
     site.start("tls", connect_timeout_ms=2000)
     site.signature_s = 0.1
@@ -45,6 +48,7 @@ def test_the_wait_for_a_handshake_does_not_count_towards_connect_timeout(site):
     site.admits(fleet, within_s=5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["max_connections", "max_connections_per_address"])
 def test_the_oldest_waiting_connection_is_evicted_before_begun_handshakes(site, limit):
     site.start("tls", **{limit: FIRST_STEPS_PER_THREAD + 2})
@@ -63,6 +67,7 @@ def test_a_burst_above_max_connections_waits_in_the_kernel_instead_of_evicting_i
     assert sum(attempt.is_closed_by_broker for attempt in attempts) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limit", "transport"),
     [("connect_rate_per_address", transport) for transport in ("tcp", "tls", "proxied")] + [("reconnect_rate", "tcp")],
@@ -101,6 +106,7 @@ def test_a_connection_waits_for_the_connect_rate_until_connect_timeout(site, tra
     assert (delayed.is_closed_by_broker, site.metric("logins_abandoned_total")) == (True, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wait", ["handshake", "rate", "hash", "plugin"])
 def test_the_metrics_count_waiting_and_abandoned_logins(site, wait):
     settings = {

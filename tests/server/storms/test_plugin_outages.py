@@ -99,6 +99,7 @@ def test_only_a_failed_connection_is_an_outage(error, is_outage):
     assert is_failed_connection(error) == is_outage
 
 
+@pytest.mark.slow
 @both_failures
 def test_an_outage_is_a_problem_although_all_devices_give_up_early(site, failure):
     backend = Backend(0)
@@ -109,6 +110,7 @@ def test_an_outage_is_a_problem_although_all_devices_give_up_early(site, failure
     assert "authenticate" in site.authenticator.plugins.outages.problem
 
 
+@pytest.mark.slow
 @both_failures
 @pytest.mark.parametrize("answer", [True, False])
 def test_an_outage_at_a_site_with_rare_logins_lasts_until_the_next_answer(site, failure, answer):
@@ -170,6 +172,7 @@ def test_only_the_first_renewal_waits(site, failure):
     assert site.stored() == [b"before", b"first", b"second"]
 
 
+@pytest.mark.slow
 @both_failures
 @pytest.mark.parametrize(("grace", "count"), [("0s", 0), ("30s", 29)])
 def test_a_permission_ends_with_the_grace(site, failure, grace, count):

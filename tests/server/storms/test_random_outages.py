@@ -13,6 +13,8 @@ from tests.server.storms.outage_devices import READINGS, V5, V31, V311, Publishe
 from tests.server.storms.outage_history import History, Period, Timing
 from tests.server.storms.outage_site import THREAD_S, DeniedError, OutageSite, Trouble
 
+pytestmark = pytest.mark.slow
+
 ACTIVE_S = 60
 OPERATIONS = ["reload", "reload", "reload with new auth", "reload with new auth", "reload without plugins", "restart"]
 
@@ -115,7 +117,6 @@ def report(history):
     return lines
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(25))
 def test_outages_lose_no_message_and_grant_no_right(seed, tmp_path, monkeypatch, caplog):
     caplog.set_level(logging.ERROR, "highway")

@@ -11,6 +11,8 @@ from tests.harness.broker_process import free_port, wait_until
 from tests.harness.depth import seeds
 from tests.harness.publisher import publish_all
 
+pytestmark = pytest.mark.slow
+
 TOPICS = [f"plant/{number}" for number in range(6)]
 
 
@@ -106,7 +108,6 @@ def test_a_silent_kafka_delays_neither_a_reload_nor_the_shutdown(new_sink, kafka
     assert not sink.process.lines("Traceback|^%")  # librdkafka's own log lines begin with %
 
 
-@pytest.mark.slow
 def test_an_unreachable_server_is_named_with_the_reason(new_sink):
     server = f"127.0.0.1:{free_port()}"
     sink = new_sink(kafka={"servers": [server], "topic": "readings"})
@@ -224,7 +225,6 @@ def test_a_seek_writes_the_records_again(new_sink, kafka):
     assert kafka.values_by_key() == {"plant/a": [b"1", b"2"] * 2}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(2))
 def test_random_faults_keep_every_message_and_the_order_of_each_topic(new_sink, empty_kafka, seed):
     kafka, chance = empty_kafka, random.Random(seed)

@@ -11,6 +11,8 @@ from tests.harness.certificates import Authority
 from tests.harness.commands import highway
 from tests.sinks.conftest import secret_file
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def authority(tmp_path, kafka):

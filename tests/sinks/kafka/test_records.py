@@ -26,7 +26,6 @@ def section_with(columns):
     return SinkSection(topics=["#"], columns=columns, kafka={"servers": ["127.0.0.1:1"], "topic": "a"})
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("publisher", ["", "bridge up 0123", "\0clock=1"], ids=["will", "fetched", "unpacked"])
 def test_the_stored_publisher_is_no_header(publisher):
     section, stored = section_with({}), mark_publisher(publisher, user_property("unit", "kW"))
@@ -34,7 +33,6 @@ def test_the_stored_publisher_is_no_header(publisher):
     assert record.headers == [("unit", b"kW"), ("log", b"plant"), ("offset", b"7")]
 
 
-@pytest.mark.smoke
 def test_a_record_is_the_unchanged_message_even_if_the_topic_entry_describes_readings(new_sink, kafka):
     sink = new_sink(LISTS, kafka=kafka.section())
     payloads = [TWO_READINGS, b"", b"[]", b"\xff\0"]
@@ -47,6 +45,7 @@ def test_a_record_is_the_unchanged_message_even_if_the_topic_entry_describes_rea
     assert all(before_ms - 1000 <= record.timestamp()[1] <= time.time() * 1000 + 1000 for record in records)
 
 
+@pytest.mark.slow
 def test_with_columns_each_reading_is_the_row_that_a_web_server_gets(new_sink, kafka, web):
     sink, posting = (
         new_sink(LISTS, kafka=kafka.section(), columns=COLUMNS),
@@ -63,6 +62,7 @@ def test_with_columns_each_reading_is_the_row_that_a_web_server_gets(new_sink, k
     assert all(abs(record.timestamp()[1] / 1000 - time.time()) < 600 for record in records)  # not the device's time
 
 
+@pytest.mark.slow
 def test_a_key_goes_to_the_partition_that_java_chooses(new_sink, kafka):
     # The hashes are the test vectors of Kafka's `Utils.murmur2`.
     hashes = {"21": -973932308, "foobar": -790332482, "a-little-bit-long-string": -985981536, "abc": 479470107}

@@ -33,6 +33,7 @@ def broker(new_broker):
     return broker
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "payload"),
     [

@@ -20,6 +20,7 @@ def expiry(seconds):
     return b"" if seconds is None else b"\x02" + seconds.to_bytes(4, "big")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("splits", "interval_s", "expires_after_s", "age_s", "left_s"),
     [

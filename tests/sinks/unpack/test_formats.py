@@ -13,6 +13,7 @@ from tests.harness.sparkplug import BYTES, DOUBLE, FLOAT, INT16, STRING, TEMPLAT
 ONLINE, OFFLINE = {"online": True}, {"online": False}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
 def test_random_payloads_keep_their_values_and_damaged_ones_do_no_harm(check):
     for seed in seeds(60):
@@ -64,6 +65,7 @@ def test_a_payload_without_the_placeholders_field_gives_no_reading(sent, name):
     assert (unpacked.readings, f"{{{name}}} is missing" in unpacked.reason) == ([], True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("content", "reason"),
     [

@@ -26,7 +26,7 @@ from tests.sinks.unpack.conftest import publish, stored
 from tests.sinks.unpack.guide_devices import DEVICES, TAGS_TOPIC
 
 # ruff: noqa: F811  the fixture
-pytestmark = IGNORE_PGPY
+pytestmark = [pytest.mark.slow, IGNORE_PGPY]
 
 GUIDE = (ROOT / "docs" / "devices.md").read_text("utf-8")
 TAGS = {"seq": 7, "vals": [{"id": "103", "val": 212.5, "qc": 3, "ts": "2026-12-18T05:00:00Z"}]}
@@ -73,7 +73,6 @@ def play_a_day(site):
         wait_until(lambda: site.call(lambda: not any(sink.lag_records for sink in sinks)))
 
 
-@pytest.mark.slow
 def test_a_day_of_each_device_raises_no_alarm_and_each_death_is_notified(site, monkeypatch):
     monkeypatch.setattr("highway.broker.operations.broker_uptime.BREAK_S", math.inf)  # a step of the clock is no outage
     # The day passes in seconds, which the sinks would take for a steady stream that they should gather.
@@ -136,7 +135,6 @@ def test_the_recipes_use_the_timestamps_of_the_devices_and_the_preview_is_as_pri
     assert highway("sink", "test", "plc", "-c", broker.config).out.decode() == console.partition("\n")[2]
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("protoc"), reason="protoc is not installed")
 def test_the_protobuf_recipe_works_with_protoc(new_broker):
     text, broker = section(GUIDE, "Protobuf"), new_broker(topics=[])
@@ -149,7 +147,6 @@ def test_the_protobuf_recipe_works_with_protoc(new_broker):
     wait_until(lambda: shown(broker, "value").get("soil/bed") == {"moisture": 31.3})
 
 
-@pytest.mark.slow
 def test_the_bridge_to_the_things_stack_reports_no_loss_when_it_reconnects(new_broker, tmp_path):
     """Like that server, a restarted amqtt speaks only MQTT 3.1.1 and has no session."""
     text, port, topic = section(GUIDE, "The Things Stack"), free_port(), "v3/farm@ttn/devices/well/up"

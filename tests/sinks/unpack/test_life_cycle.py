@@ -18,17 +18,15 @@ from tests.sinks.unpack.edge_node import PLANT, EdgeNode, states
 from tests.sinks.unpack.random_node import crash_before_storing, failure_of, pass_time, settled_states, sink_of
 
 # ruff: noqa: F811  the fixture
-pytestmark = IGNORE_PGPY
+pytestmark = [pytest.mark.slow, IGNORE_PGPY]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(2))
 def test_crashes_backlogs_and_seeks_change_no_state_and_lose_no_reading(seed):
     report = failure_of(seed)
     assert not report, f"{report}\n\nTo repeat it: make model KIND=sparkplug SEED={seed} RUNS=1"
 
 
-@pytest.mark.slow
 def test_a_timeout_survives_a_kill_and_expires_without_another_message(new_broker):
     broker = new_broker(**PLANT)
     node = EdgeNode(SimpleNamespace(running=broker))
@@ -43,7 +41,6 @@ def test_a_timeout_survives_a_kill_and_expires_without_another_message(new_broke
     assert states(broker) == {"a": [True, True, False], "b": [True, False]}
 
 
-@pytest.mark.slow
 def test_a_timeout_waits_for_the_births_that_a_gateway_still_has(site):
     site.start(**PLANT)
     bridge = {"addresses": [f"127.0.0.1:{site.running.port}"], "topics": [{"from": "spBv1.0/#"}], "keepalive": "12h"}
@@ -84,7 +81,6 @@ def test_the_births_of_0_5_0_time_out_unless_the_log_has_their_death(site):
     assert settled_states(site) == {"a": [True, False], "b": [True, False]}
 
 
-@pytest.mark.slow
 def test_an_added_sink_asks_connected_nodes_for_a_rebirth_and_blames_no_path(site):
     site.start()
     node, gone = EdgeNode(site), EdgeNode(site, "gone")

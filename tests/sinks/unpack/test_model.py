@@ -12,6 +12,8 @@ from tests.harness.http import ask
 from tests.harness.publisher import publish_all
 from tests.sinks.unpack.conftest import ENTRIES, sinks, tags, unpacked, values
 
+pytestmark = pytest.mark.slow
+
 SENSORS = "abc"
 LOGS = ("out", "x", "y")
 
@@ -76,7 +78,6 @@ class Site:
         unpacked(self.centre)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(1))
 def test_each_sensor_has_each_of_its_readings_once_and_in_order(new_broker, seed):
     site = Site(new_broker, seed)

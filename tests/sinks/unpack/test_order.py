@@ -12,7 +12,7 @@ from tests.sinks.mail_server import IGNORE_PGPY
 from tests.sinks.unpack.conftest import ENTRIES, publish, sinks, stored, tags, unpacked, values
 
 # ruff: noqa: F811  the fixture
-pytestmark = IGNORE_PGPY
+pytestmark = [pytest.mark.slow, IGNORE_PGPY]
 
 ITEMS = [
     {"id": name, "val": value, "time": 1_700_000_000_000 + 1000 * second}
@@ -25,7 +25,6 @@ AS_LINES = (
 )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("section", "payload"), [AS_JSON, AS_LINES], ids=["json", "influx"])
 @pytest.mark.parametrize(("alarm_time", "order"), [("arrival", [3, 0, 1]), ("timestamp", [0, 1, 3])])
 def test_the_newest_reading_of_a_message_is_current(new_broker, section, payload, alarm_time, order):
@@ -45,7 +44,6 @@ def current_value(broker):
     return next(one["value"] for one in ask(broker, "values?topic=out/a")["values"] if one["field"] == "val")
 
 
-@pytest.mark.slow
 def test_the_last_reading_is_current_after_the_brokers_clock_is_set_back(site, monkeypatch):
     site.start(topics=[ENTRIES[0], ENTRIES[1] | {"fields": {"val": {"alarm": {"above": 5}}}}], sinks=sinks())
     site.publish(json.loads(tags(a=1)), topic="in/plc")
@@ -59,7 +57,6 @@ def test_the_last_reading_is_current_after_the_brokers_clock_is_set_back(site, m
     wait_until(lambda: ask(site, "alarms")["alarms"])
 
 
-@pytest.mark.slow
 def test_a_retried_dead_letter_is_backfill(new_broker):
     broker = new_broker(sinks=sinks())
     publish(broker, "in/plc", b'{"id": "a", "val": 1}')
@@ -72,7 +69,6 @@ def test_a_retried_dead_letter_is_backfill(new_broker):
     assert current_value(broker) == 2
 
 
-@pytest.mark.slow
 def test_the_backlog_of_a_second_sink_is_backfill(new_broker):
     broker = new_broker(sinks=sinks(["in/near"]) | {"far": sinks(["in/far"])["up"]})
     assert broker.run("sink", "pause", "far").code == 0

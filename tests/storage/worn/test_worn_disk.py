@@ -51,11 +51,13 @@ def check(seed, chosen):
         pytest.fail(report, pytrace=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(12))
 def test_one_bad_file_breaks_no_invariant(seed):
     check(seed, random.Random(seed).sample(matrix.combinations(), 80))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", REPAIRED)
 def test_a_repaired_fault_stays_repaired(name):
     seed, *words = REPAIRED[name].split()
@@ -76,6 +78,7 @@ def found_in(site):
     return {path for kind in KINDS.values() for path in kind.find(site)}
 
 
+@pytest.mark.slow
 def test_every_path_of_the_layout_has_a_kind(sites):
     paths = {path for value in vars(LAYOUT).values() for path in ([value] if isinstance(value, Path) else value)}
     assert paths - set().union(*map(found_in, sites)) == set()

@@ -37,6 +37,7 @@ def replace_with(harness, name):
     return list(operate(harness, takeover_positions, harness.broker.sessions.groups, left).values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["in flight", "returned", "parked"])
 def test_a_seek_counts_every_unfinished_job_and_can_be_undone(harness, state):
     configure(harness, ordered_groups=frozenset(NAMED if state == "parked" else ()))

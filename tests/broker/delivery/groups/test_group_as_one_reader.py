@@ -43,6 +43,7 @@ def publish(harness, *numbers, qos=2, topic="t/1"):
 # QoS 2.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", ["kill", "restart"])
 @pytest.mark.parametrize("completes", [False, True])
 @pytest.mark.parametrize("joins_first", [False, True])
@@ -91,6 +92,7 @@ def give_without_sync(harness):
     raise AssertionError("the member got no message")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", ["settle", "kill", "restart"])
 def test_a_message_that_was_never_written_to_a_clean_member_goes_to_another(harness, stop):
     join(harness, "stays").drop()
@@ -140,6 +142,7 @@ def another_comes_and_goes(harness, _):
     join(harness, "third", is_persistent=False).drop()
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted("counts lines")
 @pytest.mark.parametrize("options", [{}, {"user_property": [("replay-until", "@9999999999999")]}], ids=["", "until"])
 @pytest.mark.parametrize("work", [one_message, checkpoint, only_member_returns, another_comes_and_goes])
@@ -170,6 +173,7 @@ def test_an_acknowledgement_costs_the_same_however_many_logs_wait(tmp_path):
     assert cost(300) < cost(5) + 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", ["settle", "kill", "restart"])
 def test_a_log_that_was_idle_when_the_last_member_left_keeps_its_messages(harness, stop):
     member = join(harness, "first")
@@ -254,6 +258,7 @@ READINGS = st.builds(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=scaled(300), deadline=None)
 @given(st.lists(RULES, max_size=6), st.lists(READINGS, max_size=5), st.integers(0, 5))
 def test_the_index_answers_as_if_each_member_was_asked(rules, readings, returning):

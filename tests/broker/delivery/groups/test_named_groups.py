@@ -45,6 +45,7 @@ def test_jobs_wait_before_the_first_member_and_between_members(harness, stop):
     assert work(worker(harness, "pod-2")) == [*range(5, 9)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", STOPS)
 def test_a_new_name_begins_after_the_stored_messages(unnamed, stop):
     publish(unnamed, range(3))
@@ -253,6 +254,7 @@ def test_a_crash_loop_gives_one_line_a_minute_and_a_sum(unnamed, caplog):
     assert "4 times more since the last such line, with up to 8 messages" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_persistent", [False, True])
 @pytest.mark.parametrize(("subscribed", "granted"), [(0, 0), (1, 1), (2, 1)])
 @pytest.mark.parametrize("published", [0, 1, 2])

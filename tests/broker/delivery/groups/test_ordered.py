@@ -52,6 +52,7 @@ def hold_first(harness, count=4, **settings):
     return holder, holder.message()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("qos", [0, 1, 2])
 def test_a_topic_waits_for_its_acknowledgement_and_others_go_on(harness, qos):
     pod = harness.connect5("pod")
@@ -64,6 +65,7 @@ def test_a_topic_waits_for_its_acknowledgement_and_others_go_on(harness, qos):
     assert one_by_one(pod) == [1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, PERSISTENT], ids=["clean", "persistent"])
 @pytest.mark.parametrize("end", ["crash", "leave", "restart", "kill"])
 def test_an_unfinished_job_comes_again_before_its_successors(harness, end, settings):

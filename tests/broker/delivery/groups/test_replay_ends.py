@@ -63,6 +63,7 @@ def test_beside_a_member_without_an_end_the_topic_keeps_its_order(harness):
     assert got_by(exporter) == ([], {"$end/late", "$end/prompt"})
 
 
+@pytest.mark.slow
 def test_an_ordered_group_leaves_the_new_jobs_to_a_worker_that_gets_the_delayed_ones(harness):
     configure(harness, named_groups={SHARE.encode(): None}, ordered_groups=frozenset([SHARE.encode()]))
     configure(harness, entries=(TopicEntry(b"p/#", "late", 60_000), TopicEntry(b"#", "prompt")))

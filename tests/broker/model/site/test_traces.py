@@ -163,6 +163,7 @@ def test_a_topic_that_overflowed_is_read_there_although_it_has_returned_to_an_ol
 READ_ONE_AND_MISS_ONE = ("publish", ["s/0/a"]), ("resume", "s/0/a"), ("publish", ["s/0/a"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("max_logs", [0, 100])
 def test_a_resumed_replay_reports_what_an_emptied_former_log_has_lost(form, max_logs):
@@ -216,6 +217,7 @@ def test_a_topic_that_has_no_log_yet_can_be_resumed():
 # The end of a replay.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["properties", "$share"])
 @pytest.mark.parametrize("until", ["latest", "past", "soon"])
 def test_a_replay_of_a_topic_without_a_log_ends(form, until):
@@ -234,6 +236,7 @@ def test_the_next_replay_can_start_where_one_has_ended_in_a_former_log(form):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["properties", "$replay", "$log"])
 @pytest.mark.parametrize("ending", ["stalls", "unsubscribes"])
 def test_an_ended_replay_resends_its_messages_in_their_first_form(form, ending):
@@ -249,6 +252,7 @@ def test_an_ended_replay_resends_its_messages_in_their_first_form(form, ending):
 # The order of a client's packets.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [4, 5])
 @pytest.mark.parametrize("why", BAD_PACKETS)
 def test_a_close_for_a_bad_packet_waits_for_the_earlier_answers(why, version):
@@ -320,6 +324,7 @@ def test_a_replay_is_not_told_of_offsets_that_an_unused_log_has_skipped():
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay_s", [0, 3])
 @pytest.mark.parametrize("how", ["restart", "kill"])
 @pytest.mark.parametrize("then", [("device_connects", "door", True, 0, 1, 1), ("wait", 6, 6)], ids=["returns", "dead"])

@@ -7,6 +7,8 @@ import pytest
 from tests.broker.model.untuned.site import UntunedSite
 from tests.jetstream.model.untuned import UntunedClusterSite
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("site_type", [UntunedSite, pytest.param(UntunedClusterSite, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("absence", [("pass_days",), ("stay_down", "restart"), ("stay_down", "kill")])
@@ -20,7 +22,6 @@ def test_an_absence_empties_the_logs_whose_retention_has_passed(site_type, absen
         site.do("balance")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("site_type", [UntunedSite, UntunedClusterSite])
 def test_timers_still_fire_after_years(site_type):
     with closing(site_type(is_named=True)) as site:

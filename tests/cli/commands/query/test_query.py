@@ -61,6 +61,7 @@ def get(broker, path, **query):
     return request(broker.data / "admin.sock", f"/api/v1/{path}?{urlencode(query)}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic", [[], ["--topic", "road/A2"]], ids=["log", "topic"])
 @pytest.mark.parametrize("until", ["1002", f"@{BEGIN_MS + HOUR_MS}"], ids=["offset", "time"])
 def test_a_count_runs_back_from_until(broker, topic, until):
@@ -80,6 +81,7 @@ def test_a_count_in_the_history_runs_back_from_until(broker, until):
     assert [point["value"] for point in points] == [3, 11, 13]
 
 
+@pytest.mark.slow
 def test_the_hourly_mean_equals_that_of_an_export_and_of_the_history(broker, tmp_path):
     hourly = "select topic, epoch_ms(time) // 3600000, avg(speed) from {} where speed > 0 group by all order by all"
     found = rows(broker, hourly.format("readings"), "--topic", "road/+")
@@ -94,6 +96,7 @@ def test_the_hourly_mean_equals_that_of_an_export_and_of_the_history(broker, tmp
     assert [(point["topic"], point["time"] / HOUR_MS, point["value"]) for point in points] == found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topic", "time_field", "speeds"),
     [
@@ -163,6 +166,7 @@ def test_history_names_a_wrong_parameter(broker, wrong):
     assert next(iter(wrong)) in answer.json()["detail"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("statement", "topic", "expected"),
     [
@@ -182,6 +186,7 @@ def test_statements(broker, statement, topic, expected):
     assert rows(broker, statement, "--topic", topic) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("expression", "expected"),
     [
@@ -207,6 +212,7 @@ def test_the_result_is_a_table_or_csv(broker):
     assert ran.err == "highway: values that don't convert: 1 of value\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("statement", "advice"),
     [
@@ -292,6 +298,7 @@ def test_a_filter_without_messages_is_named_as_the_cause(changing_sensors):
     assert "check --topic" in run_at(changing_sensors, "query", "select speed from readings", "--topic", "none/#").err
 
 
+@pytest.mark.slow
 def test_a_long_integer_outside_of_the_sample_is_not_rounded(changing_sensors):
     statement = "select lane from readings where topic = 'road/long'"
     assert rows(changing_sensors, statement) == [(None,), (None,)]
@@ -302,6 +309,7 @@ def test_a_long_integer_outside_of_the_sample_is_not_rounded(changing_sensors):
     assert rows(changing_sensors, statement, "--field", "lane:float") == [(float(SIM),), (float(SIM),)]
 
 
+@pytest.mark.slow
 def test_a_local_time_is_not_printed_as_utc(broker):
     ((zoned,),) = rows(broker, "set TimeZone = 'Asia/Tokyo'; select min(time) from readings")
     assert zoned.endswith("+09:00")
@@ -344,6 +352,7 @@ def test_offsets_left_unused_by_a_crash_and_then_by_a_move_are_no_damage(tmp_pat
     assert run_at(broker, "export", "csv", "road").code == 0
 
 
+@pytest.mark.slow
 def test_a_log_that_is_named_counts_with_its_dollar_topics(tmp_path):
     small = StorageSettings(journal_file_bytes=4 << 20, reserve_bytes=1 << 20)
     storage = StorageHarness(DISK, small, ManualClock(BEGIN_MS), tmp_path)
