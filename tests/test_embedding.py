@@ -84,6 +84,7 @@ def test_a_failed_or_cancelled_start_releases_the_directory_and_a_restart_keeps_
         choose_source(Source(), tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("config", [{"data_dir": "data", "storage": SMALL_FILES, "topics": "topics.yaml"}, "site.yaml"])
 def test_relative_paths_stay_in_the_working_directory_of_the_start(tmp_path, monkeypatch, config):
     at_creation, at_start, later = folders = [tmp_path / name for name in ("creation", "start", "later")]

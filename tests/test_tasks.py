@@ -240,6 +240,7 @@ def fail_once_in_another(healthy):
     return measure
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted("plants a fault in compiled code")
 def test_single_tasks_threads_and_callbacks_are_shown_but_not_at_another_broker(monkeypatch):
     async def fail_later(*_):

@@ -124,6 +124,7 @@ def test_an_edit_of_alarm_time_keeps_timers_and_open_alarms(site, apply):
     assert after(site, 301) == [("ok", "closed")]
 
 
+@pytest.mark.slow
 @by_reload_and_restart
 def test_a_switch_to_arrival_evaluates_the_change_that_was_taken_for_backfill(site, apply):
     site.reload(doors(time_field="at"))
@@ -201,6 +202,7 @@ def test_a_held_timer_waits_for_an_upload_that_begins_with_another_field(site):
     assert after(site, 600) == []
 
 
+@pytest.mark.slow
 def test_a_later_message_confirms_a_held_value_even_if_its_gateway_hangs_up_at_once(site):
     site.reload(doors())
     gateway = Gateway(site)

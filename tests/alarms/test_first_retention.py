@@ -14,6 +14,8 @@ from highway.storage.log.retention import Reaper
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.commands import run_at
 
+pytestmark = pytest.mark.slow
+
 ENTRY = {"topic": "cold/+", "silent_after": "1h", "fields": {"temp": {"alarm": {"above": 8}}}}
 each_reader = pytest.mark.parametrize(
     "reader", [(ValueAlarms, "_check_log"), (DeviceWatch, "_read_newest")], ids=["values", "silence"]
@@ -52,14 +54,12 @@ def test_retention_begins_when_the_alarms_have_caught_up(tmp_path, monkeypatch, 
     assert events_after_a_crash(tmp_path, monkeypatch, reader, reading_s=0.2)[0] == "read"
 
 
-@pytest.mark.slow
 @each_reader
 def test_retention_does_not_wait_for_alarms_that_stay_behind(tmp_path, monkeypatch, reader):
     monkeypatch.setattr("highway.server.lifecycle._REREADING_S", 0.1)
     assert events_after_a_crash(tmp_path, monkeypatch, reader, reading_s=3600) == ["retention"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("error", [StorageError, ZeroDivisionError])
 @pytest.mark.parametrize("reader", ["values.check._read", "silence.watch.DeviceWatch._read"])
 def test_retention_does_not_wait_for_alarms_that_fail(tmp_path, monkeypatch, task_failures, reader, error):

@@ -21,6 +21,8 @@ from tests.alarms.model import MINUTE, NEVER, SECOND, YEAR
 from tests.alarms.nights import SETTLE_S, Gateway, after, doors
 from tests.harness.depth import seeds
 
+pytestmark = pytest.mark.slow
+
 
 class Campaign:
     """Takes random steps with a site, and compares it with the model."""
@@ -350,7 +352,6 @@ def site(tmp_path, monkeypatch):
         yield WatchedSite(tmp_path, runner)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("campaign", "seed"),
     [
@@ -370,7 +371,6 @@ def test_alarms_and_pages_are_those_of_the_model(site, campaign, seed, monkeypat
     assert sum(map(len, run.got.values())) > 5
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(12))
 def test_after_corrections_the_open_alarms_are_those_of_the_last_values(site, seed):
     run = Corrections(site, random.Random(seed))
@@ -379,7 +379,6 @@ def test_after_corrections_the_open_alarms_are_those_of_the_last_values(site, se
     run.compare_alarms()
 
 
-@pytest.mark.slow
 def test_a_crash_soon_after_a_start_keeps_the_outage_before_it(site):
     site.reload(doors())
     site.send("door/1", b"open")

@@ -121,6 +121,7 @@ def test_a_will_holds_and_makes_no_later_reading_late(site):
     assert site.changes() == [("ok", 1)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_one_online_ends_the_alarm_of_a_will(site, is_killed):
     link = {"type": "text", "alarm": {"equals": "offline", "for": "1m"}}
@@ -182,6 +183,7 @@ def test_the_clock_runs_after_a_power_cut(site, keys):
     assert after(site, 201) == [("equals", "open")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("client_ids", [("site7", "site7"), (client_prefix("up") + "1", client_prefix("up") + "2")])
 def test_the_clock_waits_while_a_gateway_is_away_or_behind(site, client_ids):
     site.reload(doors(), {"topic": "bulk"})

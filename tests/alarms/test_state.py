@@ -85,6 +85,7 @@ def test_ten_values_in_a_row_clear_an_alarm_inside_the_widened_band(site, alarm,
     assert minutes_of(site) == [("below", 0, 0), *cleared]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("alarm", "expected"), [({}, []), ({"missing_after": "5m"}, [("missing", None)])])
 def test_an_empty_list_is_an_omission_only_with_missing_after(site, alarm, expected):
     site.reload(cold(above=5, **alarm) | {"readings": "."})
@@ -303,6 +304,7 @@ def test_the_decimals_of_add_do_not_narrow_the_default_margin(site):
     assert site.changes() == [("above", 2.05), ("ok", 1.75)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("apply", [WatchedSite.reload, WatchedSite.kill])
 def test_an_edit_of_add_evaluates_a_held_value_again(tmp_path, apply):
     with asyncio.Runner() as runner:

@@ -92,6 +92,7 @@ async def test_a_replaced_gateway_gets_the_waiting_commands_of_its_client_id(
     assert stored(replacement) == expected
 
 
+@pytest.mark.slow
 @in_loop
 async def test_the_own_session_is_kept(gateway, centre):
     await fetch(gateway, centre, ALL)
@@ -353,6 +354,7 @@ async def test_a_lost_session_of_a_broker_without_bookmarks_is_shown_until_the_o
     assert (bridge.status()["error"], losses(bridge)) == (None, {"sessions_lost": 1})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gateway_ahead_s", [0, 86_400])
 @in_loop
 async def test_max_age_counts_the_time_at_the_centre_and_on_the_link(gateway, centre, gateway_ahead_s):
@@ -375,6 +377,7 @@ async def test_max_age_counts_the_time_at_the_centre_and_on_the_link(gateway, ce
     assert (stored(gateway), losses(bridge)) == ([b"fresh", b"new"], {"expired": 3})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("follows_suback", [False, True])
 @in_loop
 async def test_an_expiry_interval_runs_while_a_command_is_on_the_link(gateway, centre, follows_suback):
@@ -536,6 +539,7 @@ async def test_expires_after_counts_the_time_as_a_dead_letter(gateway, centre, w
     assert len(stored(gateway)) == delivered
 
 
+@pytest.mark.slow
 @in_loop
 async def test_devices_that_are_online_get_no_command_that_expired_at_the_centre(gateway, centre):
     gateway.change_entries("other", expires_after_s=10)

@@ -38,6 +38,7 @@ async def connect_with_alarms(site):
     assert await listed(site) == ["cold/retired", "cold/warm"]
 
 
+@pytest.mark.slow
 def test_the_next_message_reopens_an_alarm_after_each_forget_until_the_gateway_clears_it(site):
     async def run():
         await connect_with_alarms(site)
@@ -63,6 +64,7 @@ def test_a_sensor_that_returns_with_a_normal_value_has_no_alarm(site):
     site.loop.run_until_complete(run())
 
 
+@pytest.mark.slow
 def test_the_next_connect_brings_back_an_alarm_that_was_forgotten_during_an_outage(site):
     async def run():
         await connect_with_alarms(site)
@@ -116,6 +118,7 @@ def test_a_forgotten_alarm_does_not_return_with_another_kind(site):
     site.loop.run_until_complete(run())
 
 
+@pytest.mark.slow
 def test_ended_connections_do_not_pile_up(site):
     async def run():
         await site.configure(ITEMS)

@@ -213,6 +213,7 @@ def test_the_second_login_waits_for_a_backlog_on_a_slow_link(site):
     assert site.target.accepted == ["plain", "bridge"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answer", [ACCEPT, TAKE_OVER_AND_CUT])
 def test_commands_that_are_on_a_slow_link_at_the_takeover_are_stored(site, answer):
     centre = site.target

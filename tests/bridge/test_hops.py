@@ -94,6 +94,7 @@ async def test_a_chain_passes_on_what_a_plain_gateway_sends_without_a_tag(sites)
     assert centre.payloads() == [b"1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("direction", ["out", "in"])
 @in_loop
 async def test_a_new_direct_link_does_not_swallow_the_backlog_of_the_old_way(sites, direction):
@@ -207,6 +208,7 @@ async def test_a_command_with_the_properties_of_a_reading_goes_back_down_its_way
     assert len(gateway.payloads()) == len(centre.payloads()) == 6
 
 
+@pytest.mark.slow
 @in_loop
 async def test_a_loop_through_a_client_that_republishes_unchanged_messages_ends(sites):
     a, b, c = sites
@@ -220,6 +222,7 @@ async def test_a_loop_through_a_client_that_republishes_unchanged_messages_ends(
     assert (len(a.payloads()), len(c.payloads())) == (3, 2)
 
 
+@pytest.mark.slow
 @in_loop
 async def test_a_gateway_that_fails_over_between_linked_brokers_stores_each_message_once(sites):
     gateway, a, b = sites

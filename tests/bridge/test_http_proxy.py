@@ -110,6 +110,7 @@ async def proxy_that_answers(response):
         yield {"url": f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"}, requests
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("address", "target"),
     [("büro.invalid:8883", b"xn--bro-hoa.invalid:8883"), ("[::1]:1", b"[::1]:1"), ("a\r\nb:1", b"a%0D%0Ab:1")],

@@ -124,6 +124,7 @@ def test_a_value_that_has_arrived_never_replaces_a_newer_one_of_the_centre(gatew
     assert retained(centre) == {b"p/a": b"new", b"p/b": b"left out"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("last", [b"3", b""], ids=["value", "deletion"])
 def test_a_value_that_is_a_dead_letter_comes_only_from_its_log(gateway, centre, last):
     async def run():

@@ -237,6 +237,7 @@ async def test_a_power_cut_after_a_change_of_the_interval_sends_no_replaced_valu
     assert site.arrived() == [2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("breaks", [False, True])
 @in_loop
 async def test_closing_gives_up_on_a_silent_or_broken_link(site, monkeypatch, breaks):

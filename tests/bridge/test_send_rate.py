@@ -86,6 +86,7 @@ def send(directory, other, count, most_connections):
     asyncio.run(run())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("disconnects", "most_s"), [(False, 55), (True, 25)])
 def test_a_backlog_follows_the_rate_of_a_broker_that_throttles(tmp_path, disconnects, most_s):
     other = Throttling(100, disconnects=disconnects)

@@ -4,6 +4,8 @@ import pytest
 
 from tests.bridge.alarm_site import ALARM_ITEM, NORMAL, SETTLE_S, WARM, Site
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def site(tmp_path):
@@ -21,7 +23,6 @@ async def alarms_after_a_connect(site):
     return sorted((topic.rpartition("/")[2], state) for topic, state, _ in alarms.elements())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("item", "keys"),
     [({}, {}), ({"max_age": "10s"}, {}), ({}, {"start": "latest"})],

@@ -183,6 +183,7 @@ def test_a_replay_from_a_time_starts_where_a_correct_clock_says(scenario: Scenar
         scenario.restart()
 
 
+@pytest.mark.slow
 @with_corrected_dates
 def test_messages_have_the_timestamp_of_a_correct_clock(scenario: Scenario) -> None:
     harness = scenario.harness

@@ -10,6 +10,8 @@ from highway.storage import Durability
 from tests.broker.flood_protection.awaited_messages import command, flood, sleep, start, wait, wake
 from tests.broker.harness import BrokerHarness
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def find_garbage():
@@ -31,7 +33,6 @@ def find_garbage():
     gc.enable()
 
 
-@pytest.mark.slow
 def test_deleted_segments_and_reads_that_find_nothing_leave_no_cycles(tmp_path, find_garbage):
     harness = start(tmp_path)
     sleep(harness)

@@ -60,6 +60,7 @@ def test_a_position_waits_for_the_interval_of_its_own_log(harness, share, topic,
     assert seconds_until_synced(harness) == seconds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("topic", "seconds"), [("slow/1", 10), ("each/1", 10), ("safe/1", 1), ("usual/1", 1)])
 def test_a_will_and_its_removal_wait_for_the_log_of_its_topic(harness, topic, seconds):
     seconds_until_synced(harness)

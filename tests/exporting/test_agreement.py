@@ -18,6 +18,8 @@ from tests.harness.commands import highway
 from tests.harness.http import request
 from tests.harness.publisher import publish_all
 
+pytestmark = pytest.mark.slow
+
 SEED = 45
 ZONE = ZoneInfo("Asia/Kolkata")
 FIRST_S = int(time.time()) - 6 * 86_400
@@ -79,7 +81,6 @@ def site(tmp_path_factory):
         yield broker, truth
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("log", ENTRIES)
 def test_all_readers_agree_with_a_plain_computation(site, log, tmp_path, monkeypatch):
     broker, truth = site
@@ -112,7 +113,6 @@ def test_all_readers_agree_with_a_plain_computation(site, log, tmp_path, monkeyp
     assert exported == truth[log]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "statement",
     [

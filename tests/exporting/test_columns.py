@@ -50,6 +50,7 @@ def test_a_statement_that_computes_gets_the_numbers_among_text(statement):
     assert "values that don't convert: 4 of v" in warnings
 
 
+@pytest.mark.slow
 def test_a_statement_that_computes_and_needs_the_text_is_refused():
     with pytest.raises(SqlError, match="--field v:float"):
         ask("select max(v) from readings where v <> 'error'", MOSTLY_TEXT)
@@ -124,6 +125,7 @@ def test_ids_lose_their_zeros_only_with_a_warning():
     assert "--field v:text" in ask("select count(*), max(v) from (select v from readings group by 1)", ids)[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("renamed", ["* rename (v as w, time as ts)", r"columns('^v$') as w, columns('^time') as ts"])
 def test_a_renamed_column_has_its_values_and_its_warnings(renamed):
     logs = {Description(time_field="at"): ['{"v": 2, "at": "2020-01-01T00:00Z"}'] * 2 + ['{"v": "low"}']}
@@ -212,6 +214,7 @@ def test_a_described_name_hides_a_field_until_that_gets_another_name():
     assert ask("select temp, raw from readings", {Description(fields): ['{"temp": 1, "bme": {"t": 2}}']})[0] == [(2, 1)]
 
 
+@pytest.mark.slow
 def test_fields_beyond_the_limit_are_named_and_can_be_asked_for(monkeypatch):
     monkeypatch.setattr("highway.exporting.columns.MAX_FOUND_COLUMNS", 2)
     payloads = ['{"a": 1, "b": 2, "c": 3, "d": 4}']

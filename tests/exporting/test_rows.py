@@ -9,6 +9,7 @@ from highway.exporting.rows import columns_of, decoder_of
 from highway.foundations.log_lines import rfc3339
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verbatim", [False, True])
 def test_columns_are_encoded_as_their_rows_are(verbatim):
     columns = [[1, 1.0, -0.0, 1e22], ["=a", None, True, 'b"'], [1, True, 1.0, "1"], [[1], {"a": None}, "-1", None]]

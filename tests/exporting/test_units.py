@@ -11,6 +11,8 @@ from highway.exporting.columns import SqlError
 
 from .asking import ask
 
+pytestmark = pytest.mark.slow
+
 
 def senml_logs(*topics, **keys):
     """Return a log for each (topic, unit, value)."""
@@ -20,7 +22,6 @@ def senml_logs(*topics, **keys):
     }
 
 
-@pytest.mark.slow
 def test_topics_with_different_senml_units_are_computed_with_only_if_the_statement_can_separate_them():
     logs = senml_logs((b"a", "Cel", 20), (b"b", "K", 293))
     for statement in "select avg(v) from readings", "with r as (from readings) select count(*) from r where v > 30":
@@ -34,7 +35,6 @@ def test_topics_with_different_senml_units_are_computed_with_only_if_the_stateme
 ROOMS = (b"room/a", "Cel", 20), (b"room/b", "Cel", 22), (b"lab/c", "K", 293)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "statement",
     [
@@ -100,7 +100,6 @@ def test_a_statement_that_mixes_units_is_refused(statement):
         ask(statement, senml_logs(*ROOMS))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "statement",
     [
@@ -127,7 +126,6 @@ def test_a_column_that_such_a_statement_does_not_name_causes_no_error():
     assert ask(statement, senml_logs(*ROOMS))[0] == [(3,)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "statement",
     [
@@ -161,14 +159,12 @@ def test_a_topic_without_the_column_can_be_the_partner_in_a_join():
         ask("select avg(a.v) from readings a join readings b on b.topic = 'door'", logs)
 
 
-@pytest.mark.slow
 def test_a_unit_that_appears_after_many_topics_is_noticed():
     logs = senml_logs(*ROOMS, *((b"room/%d" % number, "Cel", 20) for number in range(9)), (b"room/z", "K", 293))
     with pytest.raises(SqlError, match="v mixes the units Cel and K: room/z has K"):
         ask("select avg(v) from readings where topic like 'room/%'", logs)
 
 
-@pytest.mark.slow
 def test_the_manuals_query_for_meters_works_with_a_unit_for_each_meter():
     manual = (Path(__file__).parents[2] / "docs/queries.md").read_text()
     statement = re.search(r"with changes as .*?order by all", manual, re.DOTALL)[0].replace("kwh", "v")
@@ -176,7 +172,6 @@ def test_the_manuals_query_for_meters_works_with_a_unit_for_each_meter():
     assert [(topic, used) for topic, _, used in rows] == [("a", 0), ("b", 0)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("statement", "rows"),
     [
@@ -193,7 +188,6 @@ def test_the_units_of_topics_that_a_statement_leaves_out_do_not_count(statement,
     assert ask(statement, logs) == (rows, "")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("statement", "first"),
     [
@@ -254,7 +248,6 @@ def test_a_statement_that_keeps_the_units_apart_is_answered(statement, first):
     assert ask(statement, senml_logs(*ROOMS))[0][0][0] == first
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("payload", "field"),
     [
@@ -267,7 +260,6 @@ def test_the_units_of_a_nested_pack_are_checked(payload, field):
         ask("select avg(v) from readings", [payload % "Cel", payload % "K"], fields=[f"v={field}"])
 
 
-@pytest.mark.slow
 def test_grouping_by_topic_does_not_separate_the_units_of_one_topic():
     logs = {Description(): ['[{"bu":"Cel","n":"v","v":20}]', '[{"bu":"K","n":"v","v":293}]']}
     for mean in "avg(v)", "avg(v::double)", "geomean(v)":
@@ -283,7 +275,6 @@ def test_the_units_of_a_described_field_are_those_at_its_paths():
         ask("select avg(temp) from readings", logs)
 
 
-@pytest.mark.slow
 def test_a_senml_unit_that_an_entry_converts_is_no_second_unit():
     converted = DescribedField("v", "v", "float", "Cel", add=-273)
     logs = senml_logs((b"a", "Cel", 22)) | senml_logs((b"b", "K", 293), fields=(converted,))

@@ -126,6 +126,7 @@ def test_a_dead_letter_that_is_older_than_its_filter_stays(tmp_path, kind):
         assert site.dead_letters() == {1}
 
 
+@pytest.mark.slow
 def test_excluding_a_refused_topic_ends_the_wait_without_dead_letters(site):
     site.publish("a/1", "a/1", is_bad=True)
     site.run(5, until=site.blocking)

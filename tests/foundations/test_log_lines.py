@@ -178,6 +178,7 @@ def test_a_closed_stream_does_not_stop_the_broker(tell):
     assert told.stream.closed
 
 
+@pytest.mark.slow
 def test_remembered_lines_keep_no_references_to_their_arguments(tell):
     class Payload:
         pass

@@ -28,6 +28,7 @@ ctypes.pythonapi.malloc_stats()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc has a heap for each thread")
 @pytest.mark.parametrize(("chosen", "heaps"), [({}, 1), ({"MALLOC_ARENA_MAX": "4"}, 2)])
 def test_threads_share_one_heap_unless_the_operator_chooses_more(chosen, heaps):

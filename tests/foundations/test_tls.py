@@ -121,6 +121,7 @@ def test_a_homemade_certificate_is_accepted_only_for_its_names(tmp_path, error_o
     assert expected in error_of(context, host, cafile)
 
 
+@pytest.mark.slow
 @CLIENTS
 def test_each_failure_says_what_to_change(tmp_path, error_of):
     context, _ = homemade(tmp_path, "127.0.0.1")

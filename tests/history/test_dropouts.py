@@ -110,6 +110,7 @@ def test_a_day_long_after_a_reset_has_no_consumption(after):
     assert report(readings, "consumption", (3 * DAY, 4 * DAY)) == (0, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("aggregate", ["increase", "consumption"])
 @pytest.mark.parametrize(("first", "expected"), [(499, (0, 0)), (0, (500, 1))])
 def test_the_last_change_decides_however_long_ago_it_was(aggregate, first, expected):

@@ -9,6 +9,8 @@ from tests.harness.publisher import publish_all
 from tests.history.answers import query
 from tests.history.api import FIRST_S, get
 
+pytestmark = pytest.mark.slow
+
 ENTRY = {"topic": "room/#", "log": "room", "history": "3650d"}
 
 
@@ -24,7 +26,6 @@ def test_alarms_and_pages_read_each_path_of_a_list(tmp_path):
         assert get(broker, "sensors")["sensors"][0]["values"] == values
 
 
-@pytest.mark.slow
 def test_earlier_time_keys_survive_a_restart_and_reach_a_backup(tmp_path):
     with SiteBroker(tmp_path, topics=[ENTRY | {"time_field": "time"}]) as broker:
         publish_all(broker.port, "room/1", [b'{"time": %d, "t": 1}' % FIRST_S])

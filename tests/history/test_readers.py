@@ -187,6 +187,7 @@ async def test_messages_stand_in_for_a_damaged_block(site):
     assert await counts(site) == (ALL, 0)
 
 
+@pytest.mark.slow
 @with_site
 async def test_a_block_of_a_later_version_is_left_out_with_a_word(site):
     await site.write_all()
@@ -251,6 +252,7 @@ async def test_the_default_field_and_the_columns_are_found_without_messages(site
     assert answers[0] == answers[1]
 
 
+@pytest.mark.slow
 @with_site
 async def test_the_guides_statement_for_daily_use_gives_the_increase(site):
     guide = (Path(__file__).parents[2] / "docs" / "queries.md").read_text("utf-8")

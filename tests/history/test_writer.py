@@ -35,7 +35,10 @@ def with_site(**options):
             finally:
                 await site.stop_writers()
 
-        return lambda: asyncio.run(run())
+        def run_in_loop():
+            asyncio.run(run())
+
+        return run_in_loop
 
     return decorate
 

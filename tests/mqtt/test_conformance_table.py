@@ -69,6 +69,7 @@ def test_a_statement_that_is_not_in_the_code_has_a_reason():
         assert bool(files) is not note.startswith(REASONS), f"{statement}: {note}"
 
 
+@pytest.mark.slow
 def test_every_id_in_the_code_has_the_usual_form():
     """Otherwise the comparison would miss it."""
     for path in SOURCE.rglob("*.py"):

@@ -48,6 +48,7 @@ def test_a_large_subscribe_can_be_encoded_and_decoded():
     assert decode_packet(again.encode(4), 4) == again
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [SubscribePacket, UnsubscribePacket])
 def test_a_packet_has_at_most_10_000_topic_filters(kind):
     one = Subscription(b"a") if kind is SubscribePacket else b"a"

@@ -16,6 +16,8 @@ from tests.harness.broker_process import BrokerProcess
 from tests.harness.raw_client import CONNACK, RawClient
 from tests.harness.raw_client5 import RawClient5
 
+pytestmark = pytest.mark.slow
+
 ALICE = {"username": "alice", "password": b"wonderland"}
 RULES = [{"allow": ["publish", "subscribe"], "topic": "%u/#"}]
 
@@ -77,7 +79,6 @@ def a_plugin_that_ends_the_program(broker: Guarded) -> None:
     broker.edit(plugins={"tests.harness.plugins.Exits": {"when": "options"}})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault",
     [unreadable, broken, gone, wrong_rule, no_plugin, a_plugin_that_cant_start, a_plugin_that_ends_the_program],
@@ -194,7 +195,6 @@ def received(client: RawClient, count: int) -> list[int]:
     return [int(message.payload) for message in client.messages(count)]
 
 
-@pytest.mark.slow
 def test_a_temporary_rule_that_denies_a_topic_loses_no_messages_of_a_session(plant: Guarded) -> None:
     with plant.client("ops", **OPS) as ops:
 
@@ -225,7 +225,6 @@ def test_a_temporary_rule_that_denies_a_topic_loses_no_messages_of_a_session(pla
         client.close()
 
 
-@pytest.mark.slow
 def test_a_user_that_is_added_again_resumes_its_session(plant: Guarded) -> None:
     with plant.client("ops", **OPS) as ops:
         client = plant.client("reader", clean=False, **ALICE)

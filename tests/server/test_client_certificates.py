@@ -19,6 +19,8 @@ from tests.harness.certificates import Authority, tls_section
 from tests.harness.raw_client import RawClient
 from tests.harness.web_socket import WebSocket
 
+pytestmark = pytest.mark.slow
+
 VERSIONS = [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3]
 DAY_S = 86_400
 
@@ -59,7 +61,6 @@ def shake_hands(server_context, client_context, session=None):
     return server, client
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("key", ["crlfile", "cafile"])
 def test_a_reload_disconnects_the_clients_of_an_authority_that_is_no_longer_trusted(tmp_path, root, key):
     good, stolen = (
@@ -91,7 +92,6 @@ def test_a_reload_disconnects_the_clients_of_an_authority_that_is_no_longer_trus
             client.ping()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("version", VERSIONS)
 @pytest.mark.parametrize("what", ["certificate", "issuer", "list", "nothing"])
 def test_a_resumed_session_is_checked_again_exactly_when_a_date_has_passed(tmp_path, root, monkeypatch, what, version):
@@ -118,7 +118,6 @@ def test_a_resumed_session_is_checked_again_exactly_when_a_date_has_passed(tmp_p
     assert (certificates.doubt_at_reload("tls", full, trust) is None) == (what == "nothing")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("keys", [{}, {"login": "password", "require_certificate": True}])
 def test_a_certificate_that_has_expired_ends_its_connection_and_resumes_no_session(tmp_path, root, keys):
     tls = {"certfile": str(root.server().both), "cafile": str(root.cafile), **keys}

@@ -8,6 +8,8 @@ from highway.config.auth.passwords import change_users
 from tests.harness.access import SiteBroker, add_users, return_code
 from tests.harness.raw_client5 import RawClient5
 
+pytestmark = pytest.mark.slow
+
 BOTH = ["publish", "subscribe"]
 PASSWORDS = {"password_file": "passwd"}
 BY_NAME = {"use_username_as_clientid": True}
@@ -18,7 +20,6 @@ def users(tmp_path):
     return add_users(tmp_path / "passwd", "office", "sensor", "stolen", "x" * 513)
 
 
-@pytest.mark.slow
 def test_a_listener_can_replace_client_ids_with_user_names(tmp_path, users, authority):
     tls = {"certfile": str(authority.server("own").both), "cafile": str(authority.cafile), "login": "certificate"}
     context = ssl.create_default_context(cafile=str(authority.cafile))
@@ -65,7 +66,6 @@ def leave_session(broker, client_id, listener="local", **login):
     client.disconnect()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("how", ["ban", "rm"])
 def test_the_session_of_a_user_that_is_locked_out_gives_way_and_passes_nothing_on(tmp_path, users, authority, how):
     tls = {"certfile": str(authority.server("own").both), "cafile": str(authority.cafile)}
@@ -97,7 +97,6 @@ def test_a_user_gets_the_id_that_its_listener_reserves_for_it(tmp_path, users):
             assert return_code(broker.dial(), name, **login) == 2
 
 
-@pytest.mark.slow
 def test_an_anonymous_client_gets_no_session_that_was_made_with_more_permissions(tmp_path):
     acl = [{"allow": BOTH, "topic": "jobs", "listener": "local"}, {"allow": BOTH, "topic": "jobs", "user": "admin"}]
     acl += [{"allow": BOTH, "topic": "guests"}]
@@ -122,7 +121,6 @@ def test_another_user_leaves_no_debt_on_a_client_id(tmp_path, users):
         broker.client("sensor", **users["sensor"]).publish("t", b"21.5")
 
 
-@pytest.mark.slow
 def test_another_user_does_not_cancel_a_will_that_waits(tmp_path, users):
     with SiteBroker(tmp_path, {"local": {}}, auth=PASSWORDS, limits={"will_grace": "1h"}) as broker:
         broker.client("sensor", will=("gone", b"dead", 0, False), **users["sensor"])

@@ -4,6 +4,8 @@ import pytest
 
 from tests.harness.broker_process import BrokerProcess, free_port
 
+pytestmark = pytest.mark.slow
+
 ALL = ["publish", "subscribe", "replay"]
 OWN_TOPICS = [{"allow": ALL, "topic": "highway/%u/#"}]
 FOR_ALL = [{"allow": ALL, "topic": "highway/#"}]

@@ -9,6 +9,7 @@ from highway.server.disk_size import size_limit_of
 from tests.harness.broker_process import BrokerProcess
 
 
+@pytest.mark.slow
 def test_limits_beyond_the_disk_get_a_warning(tmp_path):
     limit = f"{shutil.disk_usage(tmp_path).free * 2 // 3}B"
     topics = [{"topic": name, "retention_bytes": limit} for name in "ab"]

@@ -14,6 +14,8 @@ from highway.mqtt.connect import ConnectPacket
 from highway.server.access import replaced_passwords
 from tests.harness.access import SiteBroker, add_users, ask_users
 
+pytestmark = pytest.mark.slow
+
 AUTH = {"password_file": "passwd"}
 FAST, SLOW = 101, 20_000  # iterations; only the slow hashes are checked in a thread
 PASSWORD = b"correct-horse-4711"
@@ -82,7 +84,6 @@ def test_a_login_that_overlaps_the_reload_is_checked_against_the_new_hash():
     assert Client.identity.kept_password.is_replaced
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("end", ["now", "deadline", "first use"])
 def test_a_stored_users_connection_ends_with_its_secret(broker, end):
     with broker.client("old", **secret(broker, "POST users", "pump")) as old:
@@ -106,7 +107,6 @@ def test_other_changes_of_the_user_keep_a_deadline_and_a_new_one_shortens_it(bro
         old.expect_closed()
 
 
-@pytest.mark.slow
 def test_a_login_with_an_old_secret_ends_at_its_deadline(broker):
     old = secret(broker, "POST users", "pump")
     secret(broker, "POST users/rotate", "pump", old_until="3s")

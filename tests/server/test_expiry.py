@@ -94,6 +94,7 @@ def test_authorities_are_announced_in_every_file_until_they_are_renewed(tmp_path
     assert [line.partition(": ")[0] for line in warnings_of(**values)] == ["listeners.secure.tls.certfile"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("lifetime_hours", "hours_left", "ending"),
     [

@@ -10,6 +10,8 @@ from tests.harness.access import SiteBroker, add_users, return_code
 from tests.harness.raw_client import RawClient
 from tests.harness.web_socket import WebSocket, request
 
+pytestmark = pytest.mark.slow
+
 BOTH = ["publish", "subscribe"]
 ANONYMOUS = {"auth": {"anonymous": True}}
 WILL = ("valve", b"gone", 1, True)
@@ -24,7 +26,6 @@ def granted(client, *topics):
     return [topic for topic in topics if client.subscribe((topic, 1)) == [1]]
 
 
-@pytest.mark.slow
 def test_each_listener_has_its_own_users_and_rules(tmp_path, users):
     partners = add_users(tmp_path / "partners", "admin")
     listeners = {"local": ANONYMOUS, "outside": {}, "partner": {"auth": {"password_file": "partners"}}}
@@ -81,7 +82,6 @@ def test_anonymous_clients_are_disconnected_where_they_are_no_longer_allowed(tmp
         inside.ping()
 
 
-@pytest.mark.slow
 def test_a_will_keeps_the_permissions_of_its_listener_through_a_new_name_and_a_restart(tmp_path):
     with SiteBroker(tmp_path, limits={"will_grace": "0s"}) as broker:
         device = broker.client("device", will=WILL)
@@ -129,7 +129,6 @@ def test_websocket_on_any_path_still_refuses_foreign_pages_without_a_password(tm
             assert status in page.socket.recv(100)
 
 
-@pytest.mark.slow
 def test_a_unix_socket_works_after_a_crash_and_replaces_nothing_else(tmp_path):
     path, listeners = tmp_path / "mqtt.sock", {"programs": {"socket": "mqtt.sock"}}
     with SiteBroker(tmp_path, listeners) as broker:

@@ -59,6 +59,7 @@ def test_a_correct_password_is_accepted(broker: BrokerProcess) -> None:
             client.ping()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("username", "password", "code"),
     [
@@ -158,6 +159,7 @@ def test_anonymous_sessions_pass_to_the_first_user_of_their_client_id(tmp_path: 
         )
 
 
+@pytest.mark.slow
 def test_packets_after_a_connect_wait_for_the_authentication(broker: BrokerProcess) -> None:
     with broker.client("watch", username="bob", password=USERS["bob"]) as watch:
         watch.subscribe(("hasty/#", 1))
@@ -194,6 +196,7 @@ def test_data_before_the_login_is_limited(broker: BrokerProcess) -> None:
         stranger.close()
 
 
+@pytest.mark.slow
 def test_connect_timeout_applies_while_a_login_waits(tmp_path: Path) -> None:
     """The refusal would come after a second. A generated secret needs no queue, which would extend the time."""
     change_password_file(tmp_path / "passwd", "alice", generate_secret()[1])
@@ -276,6 +279,7 @@ def hashes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Hashes:
     return Hashes(tmp_path, monkeypatch, users=510)
 
 
+@pytest.mark.slow
 def test_wrong_passwords_of_one_address_delay_no_user_of_another(hashes: Hashes) -> None:
     attack = [(f"user-{number}", b"wrong") for number in range(500)] * 2
     logins = [(ELSEWHERE, "user-7"), (ELSEWHERE, "user-505"), ("203.0.113.9", "user-8")]
@@ -289,6 +293,7 @@ def test_devices_can_log_in_from_the_address_of_an_attacker(hashes: Hashes) -> N
     assert max(hashes.run(attack, logins)) <= 4
 
 
+@pytest.mark.slow
 def test_wrong_passwords_of_a_user_that_has_logged_in_need_no_hash(hashes: Hashes) -> None:
     hashes.run([], [(ELSEWHERE, "user-1")])
     before = hashes.count

@@ -32,6 +32,8 @@ from tests.harness.raw_client import CONNACK, RawClient
 from tests.harness.raw_client5 import RawClient5
 from tests.harness.timing import PATIENCE_S
 
+pytestmark = pytest.mark.slow
+
 PASSWORD_PLUGIN = "tests.harness.plugins.OnePassword"
 TOPICS = "tests.harness.plugins.Topics"
 EVENTS = "tests.harness.plugins.Events"
@@ -58,7 +60,6 @@ def lines(path: Path) -> list[str]:
 # Third parties'.
 
 
-@pytest.mark.slow
 def test_an_authentication_plugin_decides_about_logins(tmp_path: Path) -> None:
     with broker_with(tmp_path, {PASSWORD_PLUGIN: {"word": "sesame"}}) as broker:
         assert code(broker.port, "a", username="u", password=b"sesame") == 0
@@ -85,7 +86,6 @@ def test_the_duration_of_decisions_is_a_metric(tmp_path: Path) -> None:
         assert "highway_plugin_decision_seconds_count 2.0" in told.splitlines()
 
 
-@pytest.mark.slow
 def test_a_failing_plugin_denies_the_login_and_affects_no_other_client(tmp_path: Path) -> None:
     with broker_with(tmp_path, {PASSWORD_PLUGIN: {"word": "sesame"}}, plugin_timeout=f"{TIMEOUT_S:g}s") as broker:
         with broker.client("good", username="u", password=b"sesame") as good:
@@ -168,7 +168,6 @@ def test_denied_topics_are_never_delivered(tmp_path: Path) -> None:
             assert shared.waiting_messages() == []
 
 
-@pytest.mark.slow
 def test_a_failing_topic_plugin_denies_only_the_client_it_was_asked_about(tmp_path: Path) -> None:
     plugins = {TOPICS: {"record_file": str(tmp_path / "record_file")}}
     with broker_with(tmp_path, plugins, anonymous=True, plugin_timeout=f"{TIMEOUT_S:g}s") as broker:
@@ -223,7 +222,6 @@ def test_a_login_that_a_shutdown_interrupts_is_not_told_that_its_password_is_wro
     assert asyncio.run(log_in()).reason_code == ReasonCode.SERVER_UNAVAILABLE
 
 
-@pytest.mark.slow
 def test_plugins_are_asked_again_after_plugin_cache(tmp_path: Path) -> None:
     record_file = tmp_path / "record_file"
     plugins = {TOPICS: {"record_file": str(record_file)}}
@@ -332,7 +330,6 @@ def test_a_plugin_that_cant_be_used_keeps_the_broker_from_starting(
 # amqtt's own.
 
 
-@pytest.mark.slow
 def test_amqtt_anonymous_and_file(tmp_path: Path) -> None:
     from pwdlib import PasswordHash
     from pwdlib.hashers.argon2 import Argon2Hasher
@@ -367,7 +364,6 @@ def test_amqtt_topic_acl_and_taboo(tmp_path: Path) -> None:
         assert client.message().payload == b"y"
 
 
-@pytest.mark.slow
 def test_amqtt_jwt(tmp_path: Path) -> None:
     key = tmp_path / "key"
     key.write_text(SECRET + "\n")
@@ -432,7 +428,6 @@ def http_server(calls: list[dict[str, Any]]) -> Iterator[int]:
         loop.close()
 
 
-@pytest.mark.slow
 def test_amqtt_http(tmp_path: Path) -> None:
     calls: list[dict[str, Any]] = []
     with http_server(calls) as port:
@@ -456,7 +451,6 @@ def test_amqtt_http(tmp_path: Path) -> None:
     # The server is gone: no answer is no.
 
 
-@pytest.mark.slow
 def test_amqtt_sql(tmp_path: Path) -> None:
     pytest.importorskip("aiosqlite")
     from amqtt.contrib.auth_db.managers import TopicManager, UserManager
@@ -491,7 +485,6 @@ def test_amqtt_sql(tmp_path: Path) -> None:
         assert code(broker.port, "c", username="u", password=b"x") == 4
 
 
-@pytest.mark.slow
 def test_amqtt_certificate(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     server = authority.server()

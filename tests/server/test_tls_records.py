@@ -80,6 +80,7 @@ def publish_burst(broker, prefix, *, retain=False):
         office.ping()
 
 
+@pytest.mark.slow
 @both_transports
 def test_retained_live_and_missed_messages_have_a_record_each(broker, transport):
     login = packets.connect(transport, clean=False)

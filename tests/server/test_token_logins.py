@@ -111,6 +111,7 @@ def test_the_identity_has_the_claims_and_the_expiry(issuer, tmp_path):
     assert (identity.user, identity.claims, identity.expires_ms) == ("jwt-anna", claims, claims["exp"] * 1000)
 
 
+@pytest.mark.slow
 def test_a_refusal_gives_its_reason_but_not_the_token(start, issuer, tmp_path, caplog):
     add_users(tmp_path / "passwd", "pump")
     site, valid = start({"password_file": "passwd"}), issuer.token()
@@ -210,6 +211,7 @@ def test_the_user_of_the_token_becomes_the_client_id(start, issuer):
     assert [site.session(name)["user"] for name in ("jwt-anna", "jwt-carl")] == ["jwt-anna", "jwt-carl"]
 
 
+@pytest.mark.slow
 def test_a_session_belongs_to_the_user_of_its_token(start, issuer):
     site = start()
     assert site.code(issuer.token("anna"), **LASTING) == 0
@@ -292,6 +294,7 @@ def test_a_fetch_ends_only_the_connections_of_a_withdrawn_key(start, issuer, cau
         other.ping()
 
 
+@pytest.mark.slow
 def test_another_url_of_the_keys_ends_no_connection_before_it_has_answered(start, issuer):
     site = start()
     with site.page(issuer.token()) as page:
@@ -303,6 +306,7 @@ def test_another_url_of_the_keys_ends_no_connection_before_it_has_answered(start
         page.expect_disconnect(NOT_AUTHORIZED)
 
 
+@pytest.mark.slow
 def test_a_reload_applies_an_edited_file_of_keys_at_once(start, issuer, tmp_path, monkeypatch):
     monkeypatch.setattr(issuer_keys, "PAUSE_S", 3600)
     (tmp_path / "keys.json").write_text(key_set(issuer.key))
@@ -341,6 +345,7 @@ def storage(request):
     nats.end()
 
 
+@pytest.mark.slow
 def test_the_broker_starts_without_its_provider_and_keeps_the_last_keys(storage, start, issuer):
     issuer.is_down = True
     site = start(storage=storage)

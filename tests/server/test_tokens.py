@@ -294,6 +294,7 @@ def test_no_signed_token_with_a_mutated_required_claim_is_admitted(seed):
             assert members["exp"] > NOW_S
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(4))
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 @pytest.mark.filterwarnings("ignore:invalid character .* Base64:FutureWarning")  # from PyJWT on Python 3.15

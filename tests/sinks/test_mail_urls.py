@@ -15,7 +15,7 @@ from tests.harness.certificates import Authority
 from tests.harness.timing import PATIENCE_S
 from tests.sinks.mail_server import IGNORE_PGPY
 
-pytestmark = IGNORE_PGPY
+pytestmark = [pytest.mark.slow, IGNORE_PGPY]
 
 ADDRESSES = "from=highway@plant.example&to=operator@plant.example"
 
@@ -24,7 +24,6 @@ def service(url):
     return services.Service(1, url, PATIENCE_S * 1000)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("url", "mode"),
     [

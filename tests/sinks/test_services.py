@@ -61,6 +61,7 @@ def test_a_mail_is_plain_text_with_its_first_line_as_the_subject():
     assert server.texts() == [f"{MARKUP} °C\n\nmore"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("url", "path"),
     [("jira://key", "/alerts"), ("opsgenie://key", "/alerts"), ("splunk://route@key", "/alert/key/route")],
@@ -315,6 +316,7 @@ def test_a_long_text_is_one_message_that_the_service_takes(web, url, key, limit)
     assert len(web.requests) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("more", [",gone@plant.example", "&cc=gone@plant.example"])
 def test_an_unknown_address_does_not_let_the_others_get_the_mail_again(more):
     with MailServer() as server:

@@ -249,6 +249,7 @@ def test_a_repaired_directory_starts_cleanly_and_keeps_the_replaced_bytes(sample
         )
 
 
+@pytest.mark.slow
 def test_an_undamaged_directory_is_intact_and_not_repaired(samples):
     for sample in samples:
         filesystem = sample.filesystem.kill()
@@ -288,6 +289,7 @@ def test_refuse_prevents_the_start_with_a_damaged_log_and_closes_all_files(sampl
     assert harness.storage.report.damaged, "`refuse` must apply only to the damaged log"
 
 
+@pytest.mark.slow
 def test_refuse_allows_the_start_after_a_repair(samples):
     filesystem, path = cut_active_segment(samples[0], "quiet")
     result = repair(DIRECTORY, filesystem=filesystem)
@@ -517,6 +519,7 @@ def test_unused_offsets_are_not_reported_as_damage_if_the_newest_checkpoint_is_d
     assert harness.storage.report.lost_offsets == 0
 
 
+@pytest.mark.slow
 def test_two_damaged_checkpoints_are_reported_and_repaired_by_a_full_scan():
     harness = StorageHarness()
     harness.open([LogSettings("a", SAFE, flush_bytes=10), LogSettings("b", SAFE)])

@@ -133,6 +133,7 @@ def test_after_a_failed_sync_only_records_on_the_medium_are_visible():
     assert harness.reached(SAFE) == [None]
 
 
+@pytest.mark.slow
 def test_acknowledged_records_survive_a_failed_sync_and_any_power_cut():
     rng = random.Random(3)
     for mode in Crash:
@@ -228,6 +229,7 @@ def harness_with_unsynced_frames(*, checkpoint):
     return harness
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failure", [Failure.EIO, Failure.ENOSPC])
 @pytest.mark.parametrize("checkpoint", [False, True])
 def test_a_failed_sync_of_a_segment_loses_no_records(failure, checkpoint):

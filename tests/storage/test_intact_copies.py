@@ -251,6 +251,7 @@ def test_a_backup_of_a_restored_directory_keeps_its_skipped_offsets(monkeypatch)
     assert offsets[1] > offsets[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", [None, MANIFEST, "CHECKPOINT.a"])
 def test_a_backup_of_a_backup_skips_the_offsets_used_since_the_first_one(lost, monkeypatch):
     harness = filled()

@@ -2,6 +2,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
 from highway.storage import Durability, LogSettings
 from highway.storage.disk.bulk_writes import STEP_BYTES
 from highway.storage.journal.files import JournalFiles, list_journal
@@ -53,6 +55,7 @@ def test_recycled_files_are_reused_and_surplus_ones_deleted():
     assert [sequence for sequence, _ in list_journal(filesystem, ROOT)] == [4, 6, 7]
 
 
+@pytest.mark.slow
 def test_the_journal_works_without_prepared_files():
     harness = StorageHarness(settings=replace(SMALL, checkpoint_bytes=1 << 30))  # only the journal has the records
     harness.open([LogSettings("a", Durability.SAFE, flush_bytes=1 << 20)])

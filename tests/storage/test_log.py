@@ -44,6 +44,7 @@ def test_a_fast_record_is_visible_at_once_if_its_offset_is_reserved():
     assert seen == [1, 3]
 
 
+@pytest.mark.slow
 def test_a_balanced_record_is_visible_after_its_write_and_a_safe_one_after_its_sync():
     harness = StorageHarness()
     harness.open([LogSettings("b", Durability.BALANCED), LogSettings("s", Durability.SAFE)])
@@ -344,6 +345,7 @@ def test_the_largest_log_in_memory_is_written_before_the_memory_budget_is_used_u
     assert not harness.storage.is_behind
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("durability", list(Durability))
 def test_many_logs_with_few_records_are_written_when_they_fill_the_memory_together(durability):
     """Waiting publishers append nothing, so writing segments must not depend on further commits."""

@@ -62,6 +62,7 @@ def test_the_cost_of_listing_a_few_keys_does_not_depend_on_the_others():
     assert time.thread_time() - began < 2.0  # a search of all keys would take 20 ms each time
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(5))
 def test_the_compressed_keys_of_sessions_behave_like_a_dict(seed, monkeypatch):
     monkeypatch.setattr("highway.storage.checkpoint.packed_values._PAGES", 4)

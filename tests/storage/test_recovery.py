@@ -163,6 +163,7 @@ def test_segments_newer_than_the_checkpoint_are_replaced_from_the_journal(monkey
         assert list(harness.contents("b").values()) == [payload("b", one) for one in range(number)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("journal", "disk"), [("intact", ""), ("damaged", ""), ("damaged", "full")])
 def test_a_segment_behind_a_torn_one_supplies_the_records_that_the_journal_lacks(journal, disk):
     harness = StorageHarness(settings=replace(SMALL, journal_file_bytes=1 << 20, checkpoint_bytes=1 << 30))

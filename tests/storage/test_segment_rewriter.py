@@ -391,6 +391,7 @@ def test_a_damaged_header_beside_an_outdated_index_is_recovered_from_the_frames(
 # Sparse batches and joined reads.
 
 
+@pytest.mark.slow
 def test_a_sparse_batch_with_invalid_offsets_is_refused():
     data = encode_records([(b"a", 0, 0, b"", b"1"), (b"a", 0, 0, b"", b"2")])
     good = SparseBatch(10, 20, 2, 0, 0, bytes.fromhex("0000000300000006") + data)

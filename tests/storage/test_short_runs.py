@@ -58,6 +58,7 @@ def with_a_file_for_each_run(count):
     return harness
 
 
+@pytest.mark.slow
 def test_the_journal_does_not_grow_with_the_number_of_starts():
     harness = site()
     store_in_runs(harness, 20)

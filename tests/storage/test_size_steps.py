@@ -48,6 +48,7 @@ def test_the_newest_message_stays_even_if_it_exceeds_the_limit():
         assert list(harness.contents("a")) == [offset]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", ["close", "kill"])
 def test_a_segment_that_is_already_larger_at_the_start_is_sealed_by_its_age(stop):
     harness = opened(replace(UNLIMITED, flush_bytes=64 * KIB), settings=ROOMY)

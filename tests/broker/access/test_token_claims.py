@@ -106,6 +106,7 @@ def test_scopes_count_as_words_and_objects_of_objects_as_keys(name, value, requi
         assert may([rule(f"%{{{name}}}")], claims, required) == applies
 
 
+@pytest.mark.slow
 def test_lists_give_a_limited_number_of_filters():
     claims = {"a": list(range(100)), "b": list(range(MAX_FILTERS // 100 + 1))}
     assert [may([rule("%{a}/%{b}")], claims, topic) for topic in ("0/0", "99/10")] == [True, False]

@@ -449,6 +449,7 @@ def test_a_crash_does_not_restore_an_ended_subscription(harness: BrokerHarness) 
     assert [m.payload for m in reconnect(harness).messages()] == [b"y"]
 
 
+@pytest.mark.slow
 def test_replacing_a_subscription_loses_no_messages(harness: BrokerHarness) -> None:
     peer = harness.connect5("s", receive_maximum=1)
     peer.subscribe(("t", 1))

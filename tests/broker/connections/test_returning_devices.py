@@ -44,6 +44,7 @@ def test_a_bridge_over_mqtt_3_keeps_the_large_window(tmp_path):
     assert bridge.numbers() == [*range(70)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("qos", [1, 2])
 def test_the_window_covers_resends_that_were_stored_with_a_larger_one(tmp_path, qos):
     harness = BrokerHarness(tmp_path)

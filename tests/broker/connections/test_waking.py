@@ -55,6 +55,7 @@ def test_a_repeated_subscribe_with_another_qos_is_stored(harness, sensor):
     assert [message.qos for message in harness.connect("s1", clean=False).drain()] == [0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [{"acl": ()}, {"max_topic_levels": 2}])
 def test_a_repeated_subscribe_is_refused_by_new_settings(harness, sensor, change):
     harness.broker.reconfigure(replace(harness.settings, **change))

@@ -100,6 +100,7 @@ def test_only_subscribers_of_gap_topics_receive_notices_there(
     assert [payload for topic, payload in got if (topic, payload) != notice] == [b"0", b"1"]
 
 
+@pytest.mark.slow
 def test_a_session_that_returns_with_mqtt_3_1_1_gets_live_messages_after_a_gap(harness: BrokerHarness) -> None:
     publish(harness, b"0")
     reader = harness.connect5("r", session_expiry_interval=100)
@@ -116,6 +117,7 @@ def test_a_session_that_returns_with_mqtt_3_1_1_gets_live_messages_after_a_gap(h
     assert harness.broker.core.counters.catchup_fallbacks == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("window", [1, 2])
 def test_notices_that_are_not_acknowledged_hold_up_no_message(harness: BrokerHarness, window: int) -> None:
     options = {"clean_start": False, "session_expiry_interval": 100, "receive_maximum": window}

@@ -88,6 +88,7 @@ def rule(topic_filter, *, allow=True):
     return AclRule(allow=allow, permissions=frozenset(permissions), topic_filter=topic_filter)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rules", [None, (rule(b"#"),), (rule(b"a/y", allow=False), rule(b"#"))])
 def test_packets_are_encoded_once_for_all_subscribers_with_equal_options_and_permissions(tmp_path, monkeypatch, rules):
     harness = BrokerHarness(tmp_path / "data", ENTRIES, max_inflight=50, acl=rules)
@@ -105,6 +106,7 @@ def test_packets_are_encoded_once_for_all_subscribers_with_equal_options_and_per
     assert len(made) == 1
 
 
+@pytest.mark.slow
 def test_the_number_of_shared_encodings_is_limited(harness):
     fill(harness, 200, qos=1)
     batch = harness.storage.logs["a"].read(0)

@@ -98,6 +98,7 @@ def test_a_slow_replay_with_an_end_in_the_future_piles_up_no_timers(harness):
     assert sum(not timer.cancelled for timer in timers) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_unacknowledged", [True, False])
 def test_a_stopped_log_holds_up_no_message_of_other_logs(harness, is_unacknowledged):
     publish(harness, "dev/mode", 5, retain=True)

@@ -35,6 +35,7 @@ def marked_bridge(harness):
     return client
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("durability", [Durability.FAST, Durability.BALANCED])
 @pytest.mark.parametrize("way", ["bundle", "single", "bridge bit"])
 def test_a_bridge_gets_its_acknowledgement_only_after_a_sync(tmp_path, durability, way):

@@ -314,6 +314,7 @@ def test_a_refused_message_is_stored_when_it_is_resent_after_later_ones(harness:
     assert [message.payload for message in reader.messages()] == [b"1", b"3", b"2"]
 
 
+@pytest.mark.slow
 def test_a_gateway_that_sends_its_backlog_after_live_messages_loses_nothing(harness: BrokerHarness) -> None:
     publisher = connect(harness, "p")
     for number in (*range(5000, 5010), *range(1, 200), *range(1, 200)):

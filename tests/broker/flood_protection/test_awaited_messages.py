@@ -87,6 +87,7 @@ def test_a_session_that_is_moved_back_still_gets_its_kept_commands(harness, star
     assert b"".join(wake(harness)[0]) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step_s", [-5 * HOUR_S, 5 * HOUR_S])
 def test_a_move_to_a_time_uses_the_corrected_dates_of_kept_commands(harness, step_s):
     sleep(harness)
@@ -154,6 +155,7 @@ def test_a_broadcast_is_kept_once_until_the_last_session_has_it(harness):
     assert copies(harness) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("granted", "published"), [(0, 1), (1, 0)])
 def test_qos_0_is_deleted_and_reported(harness, granted, published):
     sleep(harness, qos=granted)

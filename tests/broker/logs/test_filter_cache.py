@@ -4,6 +4,8 @@ import random
 from dataclasses import replace
 from itertools import product
 
+import pytest
+
 from highway.broker.logs.topic_logs import Logs
 from highway.broker.operations.lag import session_lag
 from highway.broker.settings import TopicEntry
@@ -30,6 +32,7 @@ def test_a_reload_and_a_list_do_not_search_the_entries_for_each_sensor(tmp_path,
     assert len(searches) < 15
 
 
+@pytest.mark.slow
 def test_remembered_logs_are_those_that_a_search_finds(tmp_path):
     harness = BrokerHarness(tmp_path, ENTRIES, per_topic={"own": 2})
     logs, chance = harness.broker.logs, random.Random(1)

@@ -88,6 +88,7 @@ def test_a_replay_of_one_topic_reads_only_its_frames(harness: BrokerHarness, rea
     assert 0 < reads.bytes < stored_bytes(harness) / 10
 
 
+@pytest.mark.slow
 def test_a_resumed_session_with_one_topic_reads_only_its_frames(harness: BrokerHarness, reads: Counter) -> None:
     reads.bytes = 0
     assert numbers(harness.connect("away", clean=False).messages()) == EXPECTED

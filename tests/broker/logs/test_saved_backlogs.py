@@ -196,6 +196,7 @@ def test_deleted_messages_are_not_saved_but_reported(harness):
     assert (numbers(messages), gaps(messages)) == ([3], {(0, 71)})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at_once", [False, True])
 def test_after_a_crash_only_too_many_searches_at_once_start_the_shared_pass(harness, monkeypatch, at_once):
     monkeypatch.setattr(backlog_refills, "LONE_SEARCHES", 2)

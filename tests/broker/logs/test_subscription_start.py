@@ -36,6 +36,7 @@ def subscribed(
     return received(peer)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("clean", [True, False])
 def test_a_message_before_the_subscribe_is_not_delivered(harness: BrokerHarness, clean: bool) -> None:  # noqa: FBT001
     chunk = packets.publish("t/1", b"before") + packets.subscribe(1, ("t/#", 0)) + packets.publish("t/1", b"after")

@@ -48,6 +48,7 @@ def test_no_nodes_are_left_after_everything_is_deleted(names: list[bytes]) -> No
     assert store._roots == ({}, {})
 
 
+@pytest.mark.slow
 def test_30_000_levels_need_no_recursion_and_little_time() -> None:
     started = time.process_time()
     store: TopicMap[bytes] = TopicMap()

@@ -86,6 +86,7 @@ def test_a_command_is_sent_only_once_it_is_as_durable_as_its_log_demands(site):
     assert got(device) == ["open"]
 
 
+@pytest.mark.slow
 def test_one_mailbox_gets_at_most_half_and_the_last_tenth_is_for_connected_devices(tmp_path):
     site = Site(tmp_path, max_mailbox_bytes=100_000)
     accepted = site.send("cmd/dead/x", *map(str, range(100))).count(0)

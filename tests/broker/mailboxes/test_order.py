@@ -50,6 +50,7 @@ def test_what_went_into_a_dead_connection_keeps_its_place(site, lost, pause_s, r
     assert got(site.wake("d1", persistent=True)) == MIXED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("qos", [0, 1])
 @pytest.mark.parametrize("waiting", [0, 3])
 def test_a_connected_device_that_is_behind_gets_them_in_order(site, qos, waiting):

@@ -77,6 +77,7 @@ def test_each_key_topic_and_property_has_exactly_one_row():
     assert [name for name, count in listed.items() if count > 1] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", [rules, site_rules], ids=["Simulation", "Site"])
 def test_the_rules_use_each_step_and_setting_that_a_row_names(module):
     tree = ast.parse(Path(module.__file__).read_text(encoding="utf-8"))

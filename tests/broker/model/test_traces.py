@@ -21,6 +21,7 @@ def test_a_crash_brings_no_message_from_before_the_subscription():
     )
 
 
+@pytest.mark.slow
 def test_a_group_with_a_full_window_and_no_cache_comes_to_rest():
     repeat(
         {"cache_bytes": 0, "max_inflight": 2},
@@ -773,6 +774,7 @@ def test_a_returned_job_is_kept_if_a_member_gets_it_while_flood_protection_looks
     )
 
 
+@pytest.mark.slow
 def test_a_deletion_at_the_start_waits_until_the_due_messages_of_a_delayed_log_are_known():
     repeat(
         {"flush_records": 1, "size_limit": 1000},
@@ -971,6 +973,7 @@ def test_a_lost_connection_gets_no_message_while_its_last_packets_wait():
     )
 
 
+@pytest.mark.slow
 def test_a_second_power_cut_restores_no_index_beside_a_new_segment():
     jobs = ["jobs/new", "jobs/pay", "jobs/for/0"]
     repeat(

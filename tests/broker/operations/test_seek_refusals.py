@@ -54,6 +54,7 @@ def test_a_seek_may_pass_other_topics_and_finished_jobs(tmp_path):
     assert work(worker(harness)) == [2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("position", ["earliest", "1d"])
 def test_a_seek_back_is_not_refused_for_jobs_that_exist_only_as_copies(tmp_path, position):
     harness, name = start(tmp_path), "$share/g/door/#"

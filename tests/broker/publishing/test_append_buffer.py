@@ -182,6 +182,7 @@ def test_a_turn_that_exceeds_the_reserved_offsets_waits_for_more(harness: Broker
     assert [int.from_bytes(body, "big") for _, body in second.take()] == [1, 2, 3, 4, 5, 6, 7]
 
 
+@pytest.mark.slow
 def test_an_aliased_topic_counts_towards_the_size_with_each_message(harness: BrokerHarness) -> None:
     publisher = harness.connect5("p")
     topic, alias, count = "t" * 60_000, b"\3\x23\0\1", 300

@@ -15,6 +15,7 @@ from tests.harness import packets, packets5
 BRIDGE_STATE = "$SYS/broker/connection/site7/state"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topic", "reason_code"),
     [
@@ -49,6 +50,7 @@ def test_a_retained_message_on_a_dollar_topic_survives_a_restart(harness: Broker
     assert harness.connect("x").send(packets.subscribe(1, (BRIDGE_STATE, 0))).messages() == []
 
 
+@pytest.mark.slow
 def test_a_qos_2_message_on_a_dollar_topic_is_delivered_once_across_a_crash(harness: BrokerHarness) -> None:
     harness.connect("p", clean=False).send(packets.publish("$x/y", b"once", qos=2, packet_id=7))
     harness.kill()
@@ -64,6 +66,7 @@ def publish_numbers(harness, topic, numbers, qos=1):
     harness.connect("device").send(b"".join(packet_list))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("qos", [1, 2])
 @pytest.mark.parametrize("topic_filter", ["$aws/+/shadow", "$share/g/$aws/#"])
 def test_a_subscriber_with_a_small_window_gets_every_message(tmp_path, topic_filter, qos):
@@ -85,6 +88,7 @@ def test_an_offline_session_gets_messages_and_wills_after_a_restart(harness, top
     assert numbers_of(harness.connect("reader", clean=False)) == [0, 1, 2, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic_filter", ["#", "+/a", "$share/g/#"])
 def test_wildcards_match_no_dollar_topic_in_the_log_that_they_read(harness, topic_filter):
     live = harness.connect("live").send(packets.subscribe(1, (topic_filter.replace("/g/", "/h/"), 1)))
@@ -123,6 +127,7 @@ def test_topics_keep_their_order_when_they_move_between_an_entry_and_the_rest(tm
     assert harness.broker.logs.holding([b"$gap/#"]) == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("request_filter", ["$replay/earliest/$aws/#", "$log/0/+/$aws/a", "$fetch/0/$aws/a"])
 @pytest.mark.parametrize(("allowed", "numbers"), [(b"$aws/#", [7]), (b"#", [])])
 def test_reading_the_log_needs_permission_for_the_dollar_topic(tmp_path, request_filter, allowed, numbers):

@@ -112,6 +112,7 @@ def test_a_second_restart_within_the_grace_period_declares_nobody_dead(harness, 
     assert wills_after_grace(harness) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_left", "dead"), [(True, 0), (False, 1)])
 def test_a_delayed_will_is_dropped_only_if_a_stop_has_left_it(harness, stop, is_left, dead):
     options = {"will": WILL, "will_properties": {"will_delay_interval": 10}}

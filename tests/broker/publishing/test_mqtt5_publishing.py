@@ -67,6 +67,7 @@ def test_a_client_gets_the_pubrec_before_its_own_qos_2_message(
     assert [first >> 4 for first, _ in peer.take()] == [5, 3]
 
 
+@pytest.mark.slow
 def test_a_message_that_expired_before_it_was_sent_keeps_its_packet_id(harness: BrokerHarness) -> None:
     harness.connect5("s", session_expiry_interval=60).send(packets5.subscribe(1, ("t", 1))).drop()
     publisher = harness.connect5("p")

@@ -45,6 +45,7 @@ def test_the_end_of_such_a_wake_is_written_within_100_ms(harness):
     assert left_ms(harness) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("qos", [0, 1])
 def test_a_kill_right_after_a_disconnect_repeats_no_message(harness, qos):
     door = harness.connect("door", clean=False).send(packets.subscribe(1, ("door/cmd", qos)))

@@ -92,6 +92,7 @@ def test_sessions_that_a_release_stored_without_a_time_end_first_and_oldest_firs
     assert sessions(harness) == "123abcdh"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("user", "answer", "left"), [("greedy", NEW, "ABCDEdef"), (None, REFUSED, "ABCDEabc")])
 def test_invented_client_ids_do_not_displace_a_larger_fleet(harness, user, answer, left):
     visit(harness, "ABCDE", "fleet")

@@ -74,6 +74,7 @@ def test_only_pubcomp_ends_a_qos_2_exchange(inflight: Inflight) -> None:
     assert len(inflight) == 0
 
 
+@pytest.mark.slow
 def test_entries_are_returned_as_they_were_added(inflight: Inflight) -> None:
     expected = {}
     for number in range(300):  # each with a new cursor

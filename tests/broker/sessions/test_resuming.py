@@ -110,6 +110,7 @@ def test_a_busy_log_starves_no_other(harness, topic_filter, busy, quiet):
     assert 1 in read_while_busy(harness, wake(harness, receive_maximum=5), busy)
 
 
+@pytest.mark.slow
 def test_a_client_that_never_catches_up_still_gets_retained_messages(harness):
     subscribe_and_sleep(harness, "dev/cmd")
     publish(harness, "dev/set", 1, retain=True)
@@ -256,6 +257,7 @@ def test_notices_need_no_access_rule(harness):
 # Groups.
 
 
+@pytest.mark.slow
 @with_each_stop
 def test_a_group_keeps_what_only_an_offline_member_may_read(harness, stop):
     allow_all_but(harness, b"jobs/pay", "trainee")
@@ -285,6 +287,7 @@ def test_replay_from_needs_permission_to_replay_also_in_a_group(harness):
     assert wake(harness).subscribe(("$share/g/dev/cmd", 1), user_property=EARLIEST) == [0x87]
 
 
+@pytest.mark.slow
 @with_each_stop
 def test_a_member_of_a_group_gets_offsets(harness, stop):
     subscribe_and_sleep(harness, "$share/g/dev/cmd", user_property=WITH_OFFSET)

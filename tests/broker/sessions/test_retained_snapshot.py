@@ -196,6 +196,7 @@ def test_retained_messages_precede_live_ones_that_arrive_before_the_suback(harne
     assert [message.retain for message in peer.drain()] == [True] * 5 + [False] * live_count
 
 
+@pytest.mark.slow
 def test_live_messages_continue_when_the_subscription_with_retained_messages_ends(harness):
     retain(harness, 5)
     peer = subscribed(harness, 1, receive_maximum=1)

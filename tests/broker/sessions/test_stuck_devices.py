@@ -262,6 +262,7 @@ def test_a_choice_that_names_no_single_message_skips_nothing(tmp_path, choice, w
     assert len(detail(harness)["waiting"]) == 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("asked", "advice"),
     [

@@ -56,6 +56,7 @@ def job(broker, name, *words):
     return ["sub", "-p", str(broker.port), "-c", "-i", name, "-q", "1", "-t", name, "-W", str(PATIENCE_S), *words]
 
 
+@pytest.mark.slow
 def test_runs_with_a_count_print_each_waiting_message_once(highway, broker, name):
     leave_waiting(broker, name, 15)
     for first in 0, 5, 10:
@@ -104,6 +105,7 @@ def test_a_backlog_that_outlasts_its_connection_is_printed_and_ends_with_an_erro
     assert printed == numbers(10)
 
 
+@pytest.mark.slow
 def test_runs_with_a_count_repeat_no_job_of_a_group(highway, broker):
     publish_all(broker.port, "jobs/print", numbers(300))
     words = ("sub", "-p", broker.port, "-q", 1, "-t", "$share/workers/jobs/#", "-C", 3, "-W", PATIENCE_S)
@@ -111,6 +113,7 @@ def test_runs_with_a_count_repeat_no_job_of_a_group(highway, broker):
     assert sorted(map(int, printed.split())) == list(range(30))
 
 
+@pytest.mark.slow
 def test_copies_of_a_retained_message_do_not_pile_up(highway, broker, name):
     for value in range(6):
         assert highway("pub", "-p", broker.port, "-t", name, "-r", "-m", value).code == 0

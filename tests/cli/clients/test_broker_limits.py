@@ -17,6 +17,7 @@ def at(broker):
     return ConnectOptions("127.0.0.1", broker.port, None, None, None)
 
 
+@pytest.mark.slow
 def test_pub_stays_within_the_receive_maximum(tmp_path):
     topics = [{"topic": "a", "log": "a", "durability": "SAFE"}]
     with BrokerProcess(tmp_path, topics=topics, limits={"receive_maximum": 5}) as broker:
@@ -60,6 +61,7 @@ def test_a_refused_line_is_reported_once_before_the_input_ends_and_the_others_ar
     assert ran.err.count("refused a line: Not authorized") == 1
 
 
+@pytest.mark.slow
 def test_a_refusal_at_qos_2_is_reported_and_frees_its_place_in_the_window(tmp_path):
     """This fails if paho changes the private methods that `PahoClient` relies on."""
     auth = {"anonymous": True, "acl": [{"allow": "publish", "topic": "open"}]}

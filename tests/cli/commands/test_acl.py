@@ -26,6 +26,7 @@ def broker(tmp_path_factory):
         yield running
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("action", "topic", "is_allowed"),
     [

@@ -36,6 +36,7 @@ def alarms(broker, highway):
     return lambda *words: highway("alarms", *words, "--data-dir", broker.data)
 
 
+@pytest.mark.slow
 def test_the_open_alarm_of_a_gateway_needs_attention(broker):
     items = request(broker.data / "admin.sock", "/api/v1/status").json()["attention"]
     assert "Topic site7/cellar has an alarm at its gateway; see: highway alarms" in [item["text"] for item in items]
@@ -87,6 +88,7 @@ def test_bad_input_is_refused_with_advice(alarms, words, advice):
     assert advice in ran.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["/api/v1/alarms", "/api/v1/alarms/past"])
 def test_the_document_has_exactly_the_members_of_the_answers(broker, path):
     closed = {name: {**one, "additionalProperties": False} for name, one in document()["components"]["schemas"].items()}

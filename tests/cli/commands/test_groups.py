@@ -11,6 +11,8 @@ from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.jobs import GROUP, SITE, crash, follow_advice, metrics_of, offsets, publish_jobs, shown, worker
 from tests.harness.raw_client5 import RawClient5
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def broker(tmp_path):
@@ -72,7 +74,6 @@ def test_the_command_in_the_status_unblocks_a_group_with_any_name(admin, broker)
     assert "attention" not in admin("status").out
 
 
-@pytest.mark.slow
 def test_the_command_in_the_status_fetches_a_skipped_job_after_a_restart(admin, broker):
     broker.write_config(SITE | {"groups": {"workers": {"topic": "jobs/#", "max_deliveries": 1}}})
     assert admin("reload").code == 0
@@ -100,7 +101,6 @@ def test_diff_and_reload_count_what_a_removed_group_drops(admin, broker, groups)
     assert shown(broker)["status"] == 404
 
 
-@pytest.mark.slow
 def test_a_restored_backup_has_the_position_and_the_skips(admin, broker, highway, tmp_path):
     publish_jobs(broker, 3)
     admin("groups", "skip", "workers", "--offset", "1")
@@ -112,7 +112,6 @@ def test_a_restored_backup_has_the_position_and_the_skips(admin, broker, highway
     assert (found["waiting"], offsets(found["next"]), offsets(found["skipped"])) == (2, [0, 2], [1])
 
 
-@pytest.mark.slow
 def test_erased_jobs_no_longer_wait(admin, broker):
     publish_jobs(broker, 2, "jobs/anna")
     publish_jobs(broker, 1, "jobs/ben")
@@ -125,7 +124,6 @@ def test_erased_jobs_no_longer_wait(admin, broker):
         assert (client.message().topic, client.waiting_messages()) == ("jobs/ben", [])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_old_worker", [False, True])
 @pytest.mark.parametrize("how", ["reload", "start"])
 def test_the_advice_after_a_changed_filter_brings_the_jobs_of_all_logs_back(admin, broker, how, has_old_worker):
@@ -150,7 +148,6 @@ def test_the_advice_after_a_changed_filter_brings_the_jobs_of_all_logs_back(admi
         assert sorted(job.topic for job in new.messages(5)) == ["jobs/print"] * 2 + ["mail/out"] * 3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("window", "words", "commands"), [(1, "was disconnected", 0), (2, "may still work on it", 1)])
 def test_a_skip_names_the_worker_and_disconnects_it_or_says_how(admin, broker, window, words, commands):
     with RawClient5.connected(broker.port, "-pod 7", receive_maximum=window) as pod:

@@ -510,6 +510,7 @@ def test_compact_without_apply_only_prints_its_plan(highway, data):
     assert (found["records"], found["records_left"], found["applied"]) == (100, found["topics"], False)
 
 
+@pytest.mark.slow
 def test_compact_keeps_the_newest_of_each_topic_at_its_offset(highway, data):
     def dumped(*words):
         return [json.loads(line) for line in highway("log", "dump", "telemetry", "--json", *words).out.splitlines()]

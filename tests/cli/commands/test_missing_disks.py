@@ -19,7 +19,7 @@ from tests.cli.commands.sites import broker_on, files_in, payloads_in, publish
 from tests.harness.http import request
 from tests.harness.machine import needs_root
 
-pytestmark = pytest.mark.usefixtures("short_verification_pause")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("short_verification_pause")]
 
 PARTS = ["journal", "meta", "logs", "logs/other-*"]
 
@@ -79,7 +79,6 @@ def refusal_of_start(data):
     return refusal.value
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("pattern", PARTS)
 def test_a_start_changes_nothing_until_the_disk_is_back(data, pattern):
     part = move_to_disk(data, pattern)
@@ -93,7 +92,6 @@ def test_a_start_changes_nothing_until_the_disk_is_back(data, pattern):
     assert payloads_in(data) == [b"1", b"2", b"3"]
 
 
-@pytest.mark.slow
 def test_a_start_remembers_a_mount_point_also_after_a_reload_without_its_disk(data, mount_points):
     mount_points.add(data / "meta")
     broker = broker_on(data)
@@ -105,7 +103,6 @@ def test_a_start_remembers_a_mount_point_also_after_a_reload_without_its_disk(da
         assert refusal_of_start(data).detail.startswith(f"{data}/meta is empty")
 
 
-@pytest.mark.slow
 @needs_root
 def test_a_start_waits_for_a_bind_mount_within_one_disk(data):
     logs = data / "logs"
@@ -130,7 +127,6 @@ def test_a_folder_that_has_moved_back_from_its_disk_is_forgotten(data, mount_poi
 
 @pytest.mark.parametrize("pattern", PARTS)
 @pytest.mark.parametrize("leads_nowhere", [False, True])
-@pytest.mark.slow
 def test_the_advice_for_a_dead_disk_ends_the_refusal(highway, data, pattern, leads_nowhere):
     part = move_to_disk(data, pattern)
     empty(part)
@@ -147,7 +143,6 @@ def test_the_advice_for_a_dead_disk_ends_the_refusal(highway, data, pattern, lea
     assert payloads_in(data) == ([b"3", b"4"] if pattern.startswith("logs") else [b"1", b"2", b"3", b"4"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("pattern", PARTS)
 def test_an_empty_folder_of_the_same_disk_does_not_prevent_a_start(data, pattern):
     empty(*data.glob(pattern))
@@ -155,7 +150,6 @@ def test_an_empty_folder_of_the_same_disk_does_not_prevent_a_start(data, pattern
     assert payloads_in(data)[-1] == b"2"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_linked", [False, True])
 def test_a_mounted_disk_that_has_lost_its_only_log_does_not_prevent_a_start(data, mount_points, is_linked):
     if is_linked:
@@ -195,7 +189,6 @@ def test_a_link_needs_no_record_of_the_last_run(data):
         assert refusal_of_start(data).detail.startswith(f"{part} is empty")
 
 
-@pytest.mark.slow
 def test_a_restored_directory_does_not_wait_for_the_disks_of_the_original(highway, data, tmp_path):
     empty(move_to_disk(data, "logs"))
     assert highway("backup", "create", "--copy", "backup", "--data-dir", data).code == Exit.DAMAGED
@@ -207,7 +200,6 @@ def test_a_restored_directory_does_not_wait_for_the_disks_of_the_original(highwa
     assert read_last_run(restored).mounts == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("pattern", PARTS)
 @pytest.mark.parametrize("command", [["erase", "plant/#"], ["compact", "other"]])
 def test_a_command_changes_nothing_until_the_disk_is_back(highway, data, pattern, command):

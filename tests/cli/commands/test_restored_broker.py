@@ -43,6 +43,7 @@ def admin(broker, highway):
     return lambda *words: highway(*words, "--data-dir", broker.data).out
 
 
+@pytest.mark.slow
 def test_the_size_of_a_log_includes_records_that_are_in_no_segment_yet(admin):
     assert " 0 B " not in next(line for line in admin("log").splitlines() if line.startswith("a "))
     log = next(log for log in map(json.loads, admin("log", "--json").splitlines()) if log["log"] == "a")

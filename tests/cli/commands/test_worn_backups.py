@@ -98,6 +98,7 @@ def test_an_intact_backup_is_preferred_to_an_unreadable_one(night, data, worn, t
     assert backups(tmp_path) == [intact, new]
 
 
+@pytest.mark.slow
 def test_a_backup_with_a_damaged_segment_is_not_spared_for_its_read_error(night, data, worn, tmp_path):
     damaged, unreadable = night(2), night(2)
     flip(segment(damaged), 200)
@@ -141,6 +142,7 @@ def test_a_full_disk_keeps_the_unreadable_backup_of_a_damaged_broker(night, data
     assert backups(tmp_path) == [older, newer]
 
 
+@pytest.mark.slow
 def test_an_undeletable_backup_fails_one_night_and_later_ones_warn(night, highway, worn, tmp_path):
     old = night(1)
     folder = segment(old).parent
@@ -157,6 +159,7 @@ def test_an_undeletable_backup_fails_one_night_and_later_ones_warn(night, highwa
 # Missing segments.
 
 
+@pytest.mark.slow
 def test_a_recorded_hole_is_a_note_that_fails_no_job(highway, night, data, tmp_path, monkeypatch):
     night(1)
     _, missing, following, *_ = sorted(segment(data).parent.glob("*.log"))
@@ -267,6 +270,7 @@ def test_a_restore_to_a_cluster_leaves_out_an_unreadable_last_run(highway, backu
     assert (ran.code, ran.err.count("LAST_RUN, so it is left out")) == (0, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["LAST_RUN", "DEVICES"])
 def test_other_errors_of_these_files_still_fail_a_backup(name, highway, data, worn, monkeypatch):
     (data / name).write_text("{}")

@@ -68,6 +68,7 @@ def test_the_name_of_a_log_is_escaped_in_a_progress_bar(monkeypatch):
     assert "exporting each/plant/\\u202epress" in terminal.buffer.getvalue().decode()
 
 
+@pytest.mark.slow
 def test_a_pipe_gets_the_exact_bytes(broker):
     assert highway("fetch", TOPIC, "0", "-p", broker.port).out == PAYLOAD
     assert highway("sub", "-t", "plant/#", "-C", "1", "-p", broker.port).out == PAYLOAD + b"\n"

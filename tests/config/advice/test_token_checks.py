@@ -127,6 +127,7 @@ def test_an_unquoted_claim_is_explained(warnings_of, topic, advice):
     assert advice in str(raised.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rules", "warns"),
     [

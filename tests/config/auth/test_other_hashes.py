@@ -97,6 +97,7 @@ def test_the_import_of_mosquitto_keeps_the_hashes(tmp_path):
     assert (tmp_path / "new" / "passwd").read_text() == (tmp_path / "users").read_text()
 
 
+@pytest.mark.slow
 def test_bcrypt_ignores_the_end_of_a_long_password_before_and_after_it_is_cached(tmp_path):
     start = "p" * 72
     write_users(tmp_path / "passwd", [bcrypt.hashpw(start.encode(), bcrypt.gensalt(4)).decode()])

@@ -96,6 +96,7 @@ def test_a_topic_with_only_imported_readings_is_known(broker, room):
     assert "are in a history" in broker.run("export", "csv", "rooms", "--topic", room.topic).err
 
 
+@pytest.mark.slow
 def test_the_guides_preview_is_real_and_stores_nothing(broker, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "hall.csv").write_text(re.search(r"(?s)```text\n(.*?)```", GUIDE)[1])
@@ -178,6 +179,7 @@ def test_a_file_with_another_field_gets_no_advice_to_replace_the_first(room):
     assert not [note for note in room.apply()["notes"] if "--replace" in note]
 
 
+@pytest.mark.slow
 def test_stored_rows_are_skipped_but_identical_rows_all_count(room):
     room.publish(1, 20)
     room.write((1, 20), (2, 21.5), (2, 21.5))
@@ -187,6 +189,7 @@ def test_stored_rows_are_skipped_but_identical_rows_all_count(room):
     assert room.readings() == [(1, 19), (1, 20), *[(2, 21.5)] * 3]
 
 
+@pytest.mark.slow
 def test_rows_that_contradict_another_import_suggest_a_wrong_topic(room):
     room.write((1, 20))
     room.apply()
@@ -229,6 +232,7 @@ def test_replace_keeps_the_reading_at_the_end_of_its_period(room):
     assert room.readings() == [(1, 10), (2, 2)]
 
 
+@pytest.mark.slow
 def test_replace_keeps_the_imports_of_other_sensors(room, broker, tmp_path):
     other = Room(broker, tmp_path)
     for one in other, room:
@@ -266,6 +270,7 @@ def test_remove_needs_only_the_flags_that_select_rows(room, broker, tmp_path):
     assert (room.readings(), other.readings()) == ([(1, 1)], [(2, 2)])
 
 
+@pytest.mark.slow
 def test_remove_takes_the_topics_from_the_file_and_an_age_from_the_preview(room, broker):
     room.file.write_text(f"topic,time,temp\n{room.topic},2025-01-01,1\n")
     selection = shlex.split(room.apply("--until", "1d")["selection"])
@@ -393,14 +398,6 @@ def test_an_import_whose_broker_has_restarted_since_the_comparison_stores_nothin
     assert room.readings() == [(1, 20)]
 
 
-def test_an_import_works_at_a_node_that_is_not_upgraded_yet(room, monkeypatch):
-    holding = import_readings.holding
-    monkeypatch.setattr(import_readings, "holding", lambda data, _, waits: holding(data, "unknown", waits=waits))
-    room.write((1, 20))
-    room.apply()
-    assert room.readings() == [(1, 20)]
-
-
 def test_a_preview_does_not_wait_for_an_import(room):
     room.write((1, 20))
     with import_readings._one_at_a_time(room.broker.data):
@@ -459,6 +456,7 @@ def test_the_broker_measures_free_space_once_for_all_topics_of_a_log(room, monke
     assert [answer["free_bytes"] is not None for answer in answers] == [False] * 5 + [True]
 
 
+@pytest.mark.slow
 def test_a_backup_has_the_imports_and_a_query_finds_their_fields(room, broker, tmp_path):
     room.file.write_text("time,co2\n2019-01-01,400\n")
     room.apply()
@@ -519,6 +517,7 @@ def test_a_failed_export_leaves_the_earlier_file(broker, tmp_path):
     assert [(one, one.read_text()) for one in tmp_path.iterdir()] == [(file, "earlier")]
 
 
+@pytest.mark.slow
 def test_the_commit_time_is_no_field_in_an_export_but_is_one_in_other_files(broker, room):
     room.file = room.file.with_suffix(".jsonl")
     other = {"time": "2025-01-01T01:00:00Z", "commit_ms": 5}

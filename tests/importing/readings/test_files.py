@@ -158,6 +158,7 @@ def test_every_part_of_a_time_counts_with_and_without_a_format(read, text, patte
         assert read(f"time,v\n{text},1", time_format=form, time_zone=BERLIN)[0][0] == f"2024-{in_utc}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("header", "suffix", "flag", "entry", "in_utc"),
     [

@@ -34,6 +34,7 @@ def charted(broker, topic, field):
     return [point["value"] for point in get(broker, "history", topic=topic, field=field)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", [(), ("--raw",)])
 def test_a_column_of_one_bit_is_refused(broker, flags):
     assert "--field faults=COLUMN" in import_cell(broker, "press/a", "door", 1, *flags).err

@@ -29,6 +29,7 @@ def named(harness):
     return [finding.subject for finding in stores.findings(harness.broker.core)]
 
 
+@pytest.mark.slow
 @each_limit
 def test_a_refusal_is_reported_for_a_day_in_spite_of_restarts(tmp_path, limit, value):
     harness = BrokerHarness(tmp_path, **{limit: value})

@@ -29,6 +29,7 @@ def offsets(answer: Response) -> list[int]:
     return [line["offset"] for line in answer.lines()]
 
 
+@pytest.mark.slow
 def test_health(get: Callable[..., Response]) -> None:
     assert (get("/livez").status, get("/readyz").body) == (200, b"ready\n")
 
@@ -106,6 +107,7 @@ def test_large_records_take_little_memory_for_a_client_that_does_not_read(tmp_pa
         assert not broker.lines("Error handling request")
 
 
+@pytest.mark.slow
 def test_records_are_limited_by_catchup_bytes(tmp_path: Path) -> None:
     with BrokerProcess(tmp_path, limits={"catchup_bytes": "100KiB/s"}) as broker:
         publish_all(broker.port, "t", [b"x" * 1000] * 180)
@@ -118,6 +120,7 @@ def test_records_are_limited_by_catchup_bytes(tmp_path: Path) -> None:
         assert 'highway_limited_total{limit="catchup_bytes"} 0.0' not in metrics
 
 
+@pytest.mark.slow
 def test_the_rate_limit_for_records_covers_all_requests_of_an_address(tmp_path: Path) -> None:
     """Otherwise a client could avoid the limit with many requests, because each gets its first part at once."""
     with BrokerProcess(tmp_path, limits={"catchup_bytes": "1KiB/h"}) as broker, contextlib.ExitStack() as stack:
@@ -347,6 +350,7 @@ def test_an_invalid_request_gets_a_problem_and_one_log_line(
     assert not broker.lines("Traceback|ERROR", since=mark)
 
 
+@pytest.mark.slow
 def test_address_in_use_ends_the_start_with_one_line(http_port: int, broker: BrokerProcess, tmp_path: Any) -> None:
     second = BrokerProcess(tmp_path, http={"port": http_port})
     second.spawn()
@@ -358,6 +362,7 @@ def test_address_in_use_ends_the_start_with_one_line(http_port: int, broker: Bro
     assert not second.lines("Traceback|: ready")
 
 
+@pytest.mark.slow
 def test_the_socket_of_a_killed_broker_is_replaced(tmp_path: Any) -> None:
     process = BrokerProcess(tmp_path).start()
     process.restart()

@@ -18,6 +18,8 @@ from tests.harness.http import request
 from tests.harness.raw_client import RawClient
 from tests.storage.harness import StorageHarness
 
+pytestmark = pytest.mark.slow
+
 TOPICS = [{"topic": "road/#", "log": "road", "silent_after": "1h"}, {"topic": "farm/#", "log": "farm"}]
 
 
@@ -42,7 +44,6 @@ def listed(data, *words):
     return {row["topic"] or row["client"]: row for row in map(json.loads, ran.out.splitlines())}
 
 
-@pytest.mark.slow
 def test_a_silent_sensor_needs_attention_until_it_sends_or_is_forgotten(tmp_path, monkeypatch):
     monkeypatch.setattr(watching, "CHECK_S", 0.01)
     monkeypatch.setattr(watching, "_BLOCK_OFFSETS", 1)
@@ -69,7 +70,6 @@ def test_a_silent_sensor_needs_attention_until_it_sends_or_is_forgotten(tmp_path
         assert list(listed(tmp_path)) == ["farm/1", "road/1"]
 
 
-@pytest.mark.slow
 def test_sensors_behind_a_gateway_have_the_time_at_the_gateway(tmp_path):
     last_ms = store_yesterday(tmp_path)
     with Broker({"topics": TOPICS}) as centre:
@@ -80,7 +80,6 @@ def test_sensors_behind_a_gateway_have_the_time_at_the_gateway(tmp_path):
     assert (row["state"], row["online"]) == ("silent", True)
 
 
-@pytest.mark.slow
 def test_the_list_survives_a_stop_a_kill_and_damage(tmp_path):
     rules = [{"allow": "publish", "topic": "road/#"}, {"allow": "subscribe", "topic": "road/#"}]
     with BrokerProcess(tmp_path, topics=TOPICS, auth={"anonymous": True, "acl": rules}) as broker:
@@ -147,7 +146,6 @@ def test_connects_and_disconnects_can_be_subscribed_to(broker):
     ]
 
 
-@pytest.mark.slow
 def test_only_the_full_token_publishes_and_deletes_retained_messages(tmp_path):
     port, tokens = free_port(), {"token": "f" * 24, "read_token": "r" * 24}
     for name, token in tokens.items():
@@ -208,7 +206,6 @@ def test_a_reload_applies_silent_after(tmp_path):
         assert listed(broker.data)["road/1"]["state"] == "silent"
 
 
-@pytest.mark.slow
 def test_deleting_a_retained_message_is_no_sign_of_life(tmp_path):
     last_ms = store_yesterday(tmp_path)
     broker = Broker({"topics": TOPICS, "storage": SMALL_FILES}, data_dir=tmp_path)
@@ -229,7 +226,6 @@ def test_a_refused_device_is_found_by_its_user_and_its_address(tmp_path):
         assert list(listed(broker.data_dir, "Road")) == list(listed(broker.data_dir, "127.0.0.1")) == ["x7"]
 
 
-@pytest.mark.slow
 def test_retained_messages_can_be_deleted_whatever_has_become_of_their_topics(tmp_path):
     topics = [{"topic": "plant/#"}, {"topic": "late/#", "delay": "1h"}, {"topic": "old/#"}]
     stranded = ["plant/" + "x" * 500, "old/z"]
@@ -250,7 +246,6 @@ def test_retained_messages_can_be_deleted_whatever_has_become_of_their_topics(tm
         assert broker.restart().run("retained", "list", "--json").out == b""
 
 
-@pytest.mark.slow
 def test_each_row_names_the_ban_that_stops_its_device(tmp_path):
     users = add_users(tmp_path / "passwd", "sensor", "other")
 
@@ -275,7 +270,6 @@ def test_each_row_names_the_ban_that_stops_its_device(tmp_path):
         assert bans() == {"a": ("user", "sensor"), "b": ("user", "sensor"), "c": ("client", "own"), "d": None}
 
 
-@pytest.mark.slow
 def test_an_open_alarm_shows_in_status_devices_and_metrics_until_it_is_forgotten(tmp_path):
     topics = [{"topic": "cold/+", "log": "cold", "fields": {"temp": {"unit": "°C", "alarm": {"above": -15}}}}]
     broker, socket = Broker({"topics": topics, "storage": SMALL_FILES}, data_dir=tmp_path), tmp_path / "admin.sock"
@@ -301,7 +295,6 @@ def test_an_open_alarm_shows_in_status_devices_and_metrics_until_it_is_forgotten
         assert request(socket, "/api/v1/status").json()["attention"] == []
 
 
-@pytest.mark.slow
 def test_a_topic_with_only_a_will_has_a_row_for_its_alarm(tmp_path):
     link = {"path": "value", "type": "text", "alarm": {"equals": "offline"}}
     with BrokerProcess(tmp_path, topics=[{"topic": "pump/+", "fields": {"link": link}}]) as broker:

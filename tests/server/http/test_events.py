@@ -17,6 +17,7 @@ ACCEPTS_GZIP = {"Accept-Encoding": "gzip, deflate"}
 ASKS_FOR_GZIP = ACCEPTS_GZIP | {"Highway-Compress": "true"}
 
 
+@pytest.mark.slow
 def test_overview_comes_with_its_history_and_then_once_a_second(broker: BrokerProcess, http_port: int) -> None:
     with Events(http_port, "/api/v1/events") as stream:
         name, history = stream.next()
@@ -77,6 +78,7 @@ def test_a_polled_tail_continues_where_the_previous_answer_ended(broker, get):
         assert get(f"{path}&offset={offset}").json() == {"records": [], "skipped": 0, "next_offset": end + 2}
 
 
+@pytest.mark.slow
 def test_the_tail_of_one_topic_does_not_skip_because_other_topics_are_busy(broker, get):
     path = "/api/v1/logs/small/tail?topic=small/rare"
     end = get(path).json()["next_offset"]

@@ -19,6 +19,8 @@ from tests.harness.jobs import GROUP, SITE, change, crash, metrics_of, offsets, 
 from tests.harness.raw_client import PUBACK
 from tests.harness.raw_client5 import RawClient5
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def site(tmp_path):
@@ -106,7 +108,6 @@ def test_a_frozen_disk_gives_upper_bounds_and_no_pile_of_lookups(tmp_path, monke
     asyncio.run(operate())
 
 
-@pytest.mark.slow
 def test_the_metrics_of_a_group_are_exact_after_a_restart(tmp_path):
     with BrokerProcess(tmp_path, groups=SITE["groups"]) as broker:
         publish_jobs(broker, 9)

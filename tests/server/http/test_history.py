@@ -247,6 +247,7 @@ def test_a_backlog_does_not_replace_the_last_value_or_the_answer_says_so(sensors
     assert (answer["values"][0]["value"], answer["complete"]) == (10, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [{"readings": "senml"}, {}], ids=["senml", "default"])
 def test_a_senml_series_has_one_unit_and_counts_the_others(keys):
     with Broker({"topics": [{"topic": "#", "log": "all", **keys}]}) as broker:

@@ -98,6 +98,7 @@ def test_a_start_on_all_interfaces_prints_an_address_that_the_certificate_names(
             assert status_of(connection, "/", {}) == 200
 
 
+@pytest.mark.slow
 def test_the_api_and_the_dashboard_are_served_over_https(running):
     assert running.broker.lines("on this machine, open") == []
     assert running.broker.lines(f"HTTP on https://127.0.0.1:{running.port}")
@@ -150,6 +151,7 @@ def test_a_failed_handshake_is_logged_but_not_a_port_check(running):
     assert "127.0.0.1:" in line
 
 
+@pytest.mark.slow
 def test_a_reload_applies_a_renewed_certificate_and_keeps_open_connections(site):
     with site.broker, site.connect() as earlier:
         assert status_of(earlier, "/livez", {}) == 200

@@ -43,12 +43,14 @@ def metric(get, series):
     return float(re.search(rf"^highway_{re.escape(series)} (.+)", get("/metrics").body.decode(), re.MULTILINE)[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("query", ["topic=meter/1", "topic=valves/north/a&retain=true"])
 def test_a_message_that_is_no_command_gets_no_id(broker, get, query):
     answer = get(f"/api/v1/publish?{query}", method="POST", body=b"")
     assert (answer.status, answer.headers["Highway-Command"], waiting(broker)) == (204, None, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("query", "chosen", "total"),
     [
@@ -186,6 +188,7 @@ def test_a_diff_names_the_changed_options_but_no_default(broker):
     assert changes == ["topics.valves.mailbox_qos: 1 -> 0", "topics.valves.mailbox_full: nothing -> drop"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topics", "lost"),
     [

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Callable
 
+import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from highway.metrics import METRICS
@@ -25,6 +26,7 @@ def value(found: dict[tuple[str, frozenset[tuple[str, str]]], float], name: str,
     return found[f"highway_{name}", frozenset(labels.items())]
 
 
+@pytest.mark.slow
 def test_every_metric_of_the_table_is_exposed_with_its_kind_and_sentence(get: Callable[..., Response]) -> None:
     answer = get("/metrics")
     assert answer.content_type == "text/plain"

@@ -48,6 +48,7 @@ def lines_of(get, topic):
     return lines
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topic", "expected"),
     [

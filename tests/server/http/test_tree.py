@@ -122,6 +122,7 @@ def test_the_tree_has_old_and_new_messages_of_all_logs(tmp_path: Path) -> None:
         assert [len(first["rows"]), len(rest["rows"]), rest["next"]] == [20, 10, None]
 
 
+@pytest.mark.slow
 def test_the_table_is_freed_after_the_last_request_and_built_again_for_the_next(monkeypatch):
     tables = []
 

@@ -152,6 +152,7 @@ def test_the_command_refuses_wrong_arguments(site, words, code):
     assert site.run("users", "claims", *words.split()).code == code
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["claims", "set"])
 @pytest.mark.parametrize(("flags", "first"), [((), b"new"), (("--backlog",), b"waiting")])
 def test_only_the_flag_backlog_brings_waiting_messages(site, command, flags, first):

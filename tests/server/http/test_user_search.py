@@ -27,6 +27,7 @@ def names_of(site, **query):
     return [user["name"] for user in ask_users(site, "GET users", **query).json()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("query", "names"),
     [

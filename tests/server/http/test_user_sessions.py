@@ -11,6 +11,8 @@ from tests.harness.commands import highway
 from tests.harness.http import ask, request
 from tests.harness.stored_state import copy_session
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def logins(tmp_path):
@@ -71,7 +73,6 @@ def test_an_unclear_request_drops_nothing(site):
     assert len(clients_at(site)) == 5
 
 
-@pytest.mark.slow
 def test_sessions_beyond_the_list_are_counted_and_dropped(site):
     site.stop()
     copy_session(site.data, "acme-1", MAX_LISTED + 1)

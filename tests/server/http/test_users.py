@@ -49,6 +49,7 @@ def listed(broker, name):
     return next((user for user in ask_users(broker, "GET users").json() if user["name"] == name), None)
 
 
+@pytest.mark.slow
 def test_a_user_logs_in_only_with_its_secret_and_only_where_the_main_file_applies(site):
     made = login(ask_users(site, "POST users", name="probe"))
     assert codes(site, made, made | {"password": b"sesame"}, {"username": "probe"}) == [0, 4, 4]
@@ -214,6 +215,7 @@ def test_a_secret_that_a_file_has_hidden_stays_locked_until_a_rotation(tmp_path,
         assert "are locked" not in broker.run("status").out.decode()
 
 
+@pytest.mark.slow
 def test_changes_need_a_password_file_and_the_token(tmp_path):
     port, token = free_port(), {"Authorization": f"Bearer {'t' * 24}"}
     add_users(tmp_path / "passwd")

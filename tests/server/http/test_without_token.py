@@ -160,6 +160,7 @@ def test_a_reload_with_rules_ends_event_streams_and_the_advice_unlocks_the_port(
         assert statuses(port, Authorization=f"Bearer {(tmp_path / 'http-token').read_text().strip()}") == CHANGES
 
 
+@pytest.mark.slow
 def test_a_port_whose_removal_waits_for_a_restart_is_locked_and_opens_without_the_rules(tmp_path):
     port = free_port()
     with SiteBroker(tmp_path, http={"port": port}) as broker:

@@ -54,6 +54,7 @@ def test_devices_that_do_not_read_share_one_copy(broker, dial, listener, kind):
         assert [message.payload for message in client.messages(2)] == IMAGES
 
 
+@pytest.mark.slow
 @with_each_listener
 @pytest.mark.parametrize("end", ["nothing", "takeover"])
 def test_later_packets_and_the_close_follow_the_whole_message(dial, listener, end):
@@ -77,6 +78,7 @@ def test_a_client_that_has_shut_down_its_sending_side_gets_the_whole_message(dia
     assert slow.read_packet()[1].endswith(IMAGES[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", ["settle", "restart"])
 def test_readers_with_a_full_window_share_the_message_that_they_wait_for(tmp_path, stop):
     harness = BrokerHarness(tmp_path)

@@ -155,6 +155,7 @@ def connect_from(source, port):
     return RawClient(socket.create_connection(("127.0.0.1", port), 10, (source, 0)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("network", "listener"), list(enumerate(HAPROXY, 1)))
 def test_sessions_limits_and_bans_use_the_address_behind_haproxy(broker, haproxy, trusting, network, listener):
     def log_in(source):

@@ -347,6 +347,7 @@ def test_an_invalid_record_ends_the_connection_after_the_valid_ones(server, secu
     assert (secure.received, secure.calls) == (b"valid", ["eof", "lost"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answers", [True, False])
 def test_close_waits_a_while_for_the_close_notify_of_the_client(server, secure, answers):
     secure.transport.write(b"goodbye")

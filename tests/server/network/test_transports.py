@@ -15,6 +15,8 @@ from tests.harness.machine import needs_ipv6
 from tests.harness.raw_client import PUBACK, RawClient
 from tests.harness.timing import PATIENCE_S
 
+pytestmark = pytest.mark.slow
+
 KINDS = ["local", "secure", "web", "webs"]
 
 
@@ -30,7 +32,6 @@ def test_every_listener_is_announced(broker: BrokerProcess, ports: dict[str, int
         assert f"highway: {text.format(ports[name])} ({name})" in broker.stderr
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("listener", KINDS)
 def test_paho_publishes_and_subscribes(
     broker: BrokerProcess, ports: dict[str, int], authority: Authority, listener: str
@@ -84,7 +85,6 @@ def test_a_session_moves_from_one_kind_of_listener_to_another(
     client.unsubscribe(f"moves/{kind}")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_subscriber_that_does_not_read_gets_everything_later(dial: Callable[..., RawClient], kind: str) -> None:
     """More than sockets and write buffers hold, so that it has to come from the log."""
@@ -107,7 +107,6 @@ def test_a_subscriber_that_does_not_read_gets_everything_later(dial: Callable[..
     assert {len(message.payload) for message in got} == {4 + len(payload)}
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere the kernel takes as much as its send buffer holds")
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("prefix", ["", "$replay/earliest/"])
@@ -173,7 +172,6 @@ def test_malformed_data_closes_the_connection_and_publishes_the_will(dial: Calla
     assert watcher.message().payload == b"fault"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_keep_alive_and_clean_end(dial: Callable[..., RawClient], kind: str) -> None:
     client = dial(kind)

@@ -54,6 +54,7 @@ def status_of(port: int, handshake: bytes) -> tuple[int, bytes]:
     return (int(first.split()[1]) if first else 0), rest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("offered", "chosen"),
     [
@@ -272,6 +273,7 @@ def test_a_connection_works_byte_by_byte(ports: dict[str, int], broker: BrokerPr
     raw.expect_in_any_order("40020002", packets.publish("drip/x", b"drop", qos=1, packet_id=1).hex())
 
 
+@pytest.mark.slow
 def test_packets_may_span_frames(client: RawClient) -> None:
     stream = packets.subscribe(1, ("meet/x", 0))
     stream += b"".join(packets.publish("meet/x", b"%d" % n * n, qos=1, packet_id=n) for n in range(1, 100))

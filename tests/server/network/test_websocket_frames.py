@@ -5,6 +5,8 @@ import pytest
 from tests.fuzz.websocket_frames import check_frames
 from tests.harness.depth import seeds
 
+pytestmark = pytest.mark.slow
+
 STREAMS = 100
 
 

@@ -105,6 +105,7 @@ def test_connect_publish_and_close_store_the_message(site, delay_next_login, clo
     assert (site.stored(), site.metric("logins_abandoned_total")) == ([b"sensor"], 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transport", ["tcp", "tls", "ws"])
 def test_a_message_behind_a_wrong_password_is_not_stored(site, transport):
     site.start(transport, users=["sensor"])
@@ -145,6 +146,7 @@ def test_an_older_attempt_never_logs_in_after_a_newer_one(site, transport, endin
     assert (older.is_closed_by_broker, site.stored()) == (True, [b"sensor"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("login", "delay_s", "is_accepted"),
     [(packets.connect("script"), 0.1, True), (packets.connect("script"), 1, False), (connect("script"), 0.1, False)],

@@ -35,6 +35,7 @@ def test_patient_clients_outlast_both_timeouts_behind_others(site, plugin, style
     site.admits(site.fleet(10, patience_s=60), within_s=32)
 
 
+@pytest.mark.slow
 def test_a_remote_plugin_gets_many_questions_at_once(site):
     site.start(logins=Backend(2))
     site.admits(site.fleet(50, spread_s=0), within_s=2.5)
@@ -50,6 +51,7 @@ def test_clients_wait_at_the_bound_of_open_questions(site, plugin, monkeypatch):
     assert backend.most_running == 3
 
 
+@pytest.mark.slow
 @both_plugins
 @pytest.mark.parametrize("pause_s", [1, 10], ids=["joins", "is-kept"])
 def test_a_retry_gets_the_answer_to_the_earlier_attempt(site, plugin, pause_s):
@@ -79,6 +81,7 @@ def test_a_refusal_is_kept_for_only_one_retry(site):
     assert [answer_to(site, connect("sensor"), 3) for _ in range(2)] == [WRONG_PASSWORD, 0]
 
 
+@pytest.mark.slow
 @both_plugins
 @pytest.mark.parametrize("is_reloaded", [False, True], ids=["expires", "reload"])
 def test_a_kept_answer_ends_with_plugin_cache_or_a_reload(site, plugin, is_reloaded):
@@ -225,6 +228,7 @@ def test_a_delivery_waits_until_the_plugin_recovers(site, topic_filter):
 # Denials.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answer", [False, ValueError, PermissionError])
 def test_a_slow_refusal_or_exception_still_denies(site, answer):
     backend = Backend(1)

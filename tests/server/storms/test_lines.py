@@ -60,6 +60,7 @@ def test_the_oldest_waiting_connection_is_evicted_before_begun_handshakes(site, 
     assert site.metric("logins_abandoned_total") == 0
 
 
+@pytest.mark.slow
 def test_a_burst_above_max_connections_waits_in_the_kernel_instead_of_evicting_itself(site):
     site.start("tls", max_connections=FIRST_STEPS_PER_THREAD + 2)
     occupy_handshake_thread(site, 0.5)

@@ -127,6 +127,7 @@ def test_an_outage_at_a_site_with_rare_logins_lasts_until_the_next_answer(site, 
     assert not site.authenticator.plugins.outages.problem
 
 
+@pytest.mark.slow
 def test_single_slow_answers_at_a_site_with_rare_logins_end_before_a_notification(site):
     backend = Backend(0)
     site.start(logins=backend)

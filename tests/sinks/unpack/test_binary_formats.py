@@ -107,6 +107,7 @@ def test_the_limit_of_depth_is_exact(name):
     assert "32 levels" in result_of(name, nested(name, MAX_DEPTH + 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ENCODERS)
 def test_the_limits_of_size_are_exact(name):
     def with_size(size):

@@ -12,6 +12,8 @@ from tests.harness.http import ask
 from tests.harness.protobuf_types import descriptor_set
 from tests.sinks.unpack.conftest import publish, sinks, stored, unpacked
 
+pytestmark = pytest.mark.slow
+
 PROTOBUF = {"format": "protobuf", "descriptors": "farm.desc", "message": "farm.Reading"}
 LEVEL_5, BATTERY_90 = b"\x08\x05", b"\x10\x5a"
 
@@ -33,7 +35,6 @@ def broker(new_broker):
     return broker
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "payload"),
     [

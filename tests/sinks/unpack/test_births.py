@@ -34,6 +34,7 @@ def command(broker, verb, *words):
         wait_until(lambda: ask(broker, "bridges/up")["state"] == "paused")
 
 
+@pytest.mark.slow
 def test_births_are_found_at_the_first_start_after_seeks_and_after_a_move(new_broker):
     broker = new_broker()
     birth(broker, "first")

@@ -13,6 +13,8 @@ from tests.broker.harness import BrokerHarness
 from tests.harness.raw_client5 import RawClient5
 from tests.sinks.unpack.conftest import ENTRIES, sinks, tags, unpacked, values
 
+pytestmark = pytest.mark.slow
+
 EXPIRED = "expired"
 
 
@@ -20,7 +22,6 @@ def expiry(seconds):
     return b"" if seconds is None else b"\x02" + seconds.to_bytes(4, "big")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("splits", "interval_s", "expires_after_s", "age_s", "left_s"),
     [

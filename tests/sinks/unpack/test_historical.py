@@ -19,6 +19,7 @@ from tests.sinks.unpack.edge_node import PLANT, EdgeNode
 HISTORICAL = field(5, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("alarm_time", "current", "alarms"),
     [

@@ -11,12 +11,13 @@ from tests.harness.http import ask
 from tests.harness.raw_client5 import RawClient5
 from tests.sinks.unpack.conftest import ENTRIES, publish, sinks, tags, unpacked, values
 
+pytestmark = pytest.mark.slow
+
 
 def last_heard(broker):
     return {one["topic"]: one["last_ms"] for one in ask(broker, "sensors")["sensors"] if one["last_ms"]}
 
 
-@pytest.mark.slow
 def test_a_reading_has_the_time_and_qos_of_its_source_also_behind_a_bridge(new_broker):
     centre = new_broker()
     bridge = {"addresses": [f"127.0.0.1:{centre.port}"], "topics": [{"from": "out/#"}]}
@@ -59,7 +60,6 @@ def test_what_cannot_be_unpacked_is_counted_and_stops_nothing(new_broker):
     assert ask(broker, "bridges/up")["error"] is None
 
 
-@pytest.mark.slow
 def test_a_will_is_no_sign_of_life_and_a_value_that_holds_raises_its_alarm_by_the_clock(new_broker):
     rule = {"only_changes": True, "fields": {"val": {"alarm": {"above": 5, "for": "1s"}}}}
     broker = new_broker(topics=[ENTRIES[0], ENTRIES[1] | rule], sinks=sinks())
@@ -91,7 +91,6 @@ def test_the_trial_shows_the_newest_message_with_the_settings_of_the_file_and_st
     assert not values(broker)
 
 
-@pytest.mark.slow
 def test_a_message_that_arrives_while_the_sink_gathers_needs_no_other_to_follow(new_broker):
     broker = new_broker(sinks=sinks())
     with broker.client("reader") as reader, broker.client("device") as device:

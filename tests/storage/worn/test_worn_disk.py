@@ -10,6 +10,8 @@ from tests.harness.depth import seeds
 from . import matrix
 from .kinds import KINDS, LAYOUT, LOG_DIRECTORY
 
+pytestmark = pytest.mark.slow
+
 # The seed and the combinations that show a repaired fault. `make mutations` reverts the engine's repairs.
 REPAIRED = {
     "unreadable checkpoint": "1 newer-checkpoint bad-sector,recovering-sector start",
@@ -51,13 +53,11 @@ def check(seed, chosen):
         pytest.fail(report, pytrace=False)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(12))
 def test_one_bad_file_breaks_no_invariant(seed):
     check(seed, random.Random(seed).sample(matrix.combinations(), 80))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", REPAIRED)
 def test_a_repaired_fault_stays_repaired(name):
     seed, *words = REPAIRED[name].split()
@@ -78,7 +78,6 @@ def found_in(site):
     return {path for kind in KINDS.values() for path in kind.find(site)}
 
 
-@pytest.mark.slow
 def test_every_path_of_the_layout_has_a_kind(sites):
     paths = {path for value in vars(LAYOUT).values() for path in ([value] if isinstance(value, Path) else value)}
     assert paths - set().union(*map(found_in, sites)) == set()

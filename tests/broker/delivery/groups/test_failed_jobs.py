@@ -95,6 +95,7 @@ def test_a_worker_that_waits_for_a_batch_gets_more_after_30_seconds(harness, hel
     assert other.numbers() == ([0, 2, 3] if held else [2, 3])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("event", "expected"), [("kill", [0]), ("reload", [0]), ("skip", []), ("seek", [])])
 def test_a_waiting_last_attempt_follows_crashes_and_operators(harness, event, expected):
     other = fail_job_0_beside(harness)

@@ -32,6 +32,7 @@ def ends(harness, caplog):
     return [message for message in caplog.messages if "has ended, and" in message]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", STOPS)
 def test_jobs_wait_before_the_first_member_and_between_members(harness, stop):
     publish(harness, range(5))
@@ -204,6 +205,7 @@ def test_qos_2_jobs_wait_until_the_position_is_stored(harness):
 # Groups that end.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["leave", "restart", "kill"])
 def test_a_group_that_ends_with_a_backlog_is_logged_with_its_key(unnamed, caplog, end):
     busy = worker(unnamed, receive_maximum=2)

@@ -87,6 +87,7 @@ def test_a_job_in_a_stored_session_keeps_its_turn_after_a_crash(harness):
     assert one_by_one(harness.connect5("holder", **PERSISTENT)) == [0, 1, 2, 3]
 
 
+@pytest.mark.slow
 def test_the_acknowledgement_of_a_client_that_has_unsubscribed_frees_the_topic(harness):
     holder, job = hold_first(harness)
     holder.unsubscribe(GROUP)
@@ -186,6 +187,7 @@ def test_messages_wait_for_their_topic_only_while_a_member_is_online(harness, mo
     assert shown(harness).items() >= {"waiting": 6, "waiting_for_topic": 0}.items()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_skipped", [False, True])
 def test_a_frozen_worker_does_not_collect_the_topics(harness, is_skipped):
     frozen, healthy = worker(harness, "frozen"), worker(harness, "healthy")

@@ -23,6 +23,7 @@ def entry(topic_filter, log, durability="SAFE", cleanup="keep", *, max_logs=0):
 # Numbered messages.
 
 
+@pytest.mark.slow
 def test_a_message_is_no_duplicate_of_one_in_another_topics_former_log():
     repeat(
         {},

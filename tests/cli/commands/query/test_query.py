@@ -75,6 +75,7 @@ def test_a_count_runs_back_from_until(broker, topic, until):
     assert [json.loads(line)["offset"] for line in exported] == [999, 1000, 1001]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("until", ["2004", f"@{BEGIN_MS + 2 * HOUR_MS}"], ids=["offset", "time"])
 def test_a_count_in_the_history_runs_back_from_until(broker, until):
     points = get(broker, "history", topic="road/A1", field="speed", until=until, **{"from": "-3"}).json()
@@ -204,6 +205,7 @@ def test_nanoseconds_are_printed_like_other_times_at_any_depth(broker, expressio
     assert rows(broker, f"select {expression} from (select make_timestamp_ns(1790000000123456789) t)") == [(expected,)]
 
 
+@pytest.mark.slow
 def test_the_result_is_a_table_or_csv(broker):
     words = ["query", "select payload, value from readings", "--topic", "bare"]
     assert run_at(broker, *words).out.split()[:4] == [b"payload", b"value", b"21.5", b"21.5"]
@@ -280,6 +282,7 @@ def test_messages_outside_of_the_range_do_not_decide_a_type(changing_sensors):
     assert rows(changing_sensors, "select avg(speed) from readings", "--until", "95h") == [(80,)]
 
 
+@pytest.mark.slow
 def test_a_new_field_is_found_although_other_topics_fill_the_end_of_the_log(changing_sensors):
     assert rows(changing_sensors, "select max(battery) from readings", "--topic", "road/updated") == [(3,)]
 
@@ -288,6 +291,7 @@ def test_a_range_without_readings_has_the_usual_columns(changing_sensors):
     assert rows(changing_sensors, "select count(speed) from readings", "--from", "1h") == [(0,)]
 
 
+@pytest.mark.slow
 def test_value_is_a_bare_payload_or_the_field_of_that_name(changing_sensors):
     assert rows(changing_sensors, "select value from readings", "--topic", "road/mixed") == [(21.5,), (3,), (None,)]
     as_text = rows(changing_sensors, "select value from readings", "--topic", "road/mixed", "--field", "value:text")
@@ -336,6 +340,7 @@ def test_the_history_of_one_sensor_among_many_has_each_reading_once(tmp_path):
     assert points == [{"time": BEGIN_MS + hour * HOUR_MS, "value": hour, "field": "."} for hour in hours]
 
 
+@pytest.mark.slow
 def test_offsets_left_unused_by_a_crash_and_then_by_a_move_are_no_damage(tmp_path):
     with BrokerProcess(tmp_path, topics=TOPICS) as broker:
         assert highway("pub", "-p", str(broker.port), "-q", "1", "-t", "road/A1", "-m", "1").code == 0
