@@ -4,11 +4,14 @@ short          `make test`: the tests outside `SLOW_FOLDERS` that lack the mark 
 compiled       the other tests, and the short ones in `CORE_FOLDERS` again, because compiled code is another program
 interpreted    the other tests that have the mark `interpreted`, which a run with compiled code skips
 
-Together, they are `.ci/run`. Only a run without `--part`, such as `make test-all`, has the tests with the mark `weekly`.
+Together, they are `.ci/run`. They leave out the tests with the mark `weekly`, and two thirds of the cases of a test with
+the mark `sampled`. A run without `--part`, such as `make test-all`, has all of them.
 """
 
 import re
+from itertools import groupby
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -54,8 +57,14 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return not is_in_short_folder or bool(SLOW_FILE.search(text)) or None
 
 
+@pytest.hookimpl(tryfirst=True)  # before `-k` and pytest's reordering, which must not change a sample
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]) -> None:
     if part := config.option.part:
+        sampled = [item for item in items if item.get_closest_marker("sampled")]
+        for name, group in groupby(sampled, lambda item: item.nodeid.partition("[")[0]):
+            cases = list(group)
+            for case in Random(f"{FIRST_SEED} {name}").sample(cases, len(cases) * 2 // 3):
+                case.add_marker("weekly")
         config.hook.pytest_deselected(items=[item for item in items if not is_in(part, item)])
         items[:] = [item for item in items if is_in(part, item)]
 

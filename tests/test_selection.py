@@ -1,6 +1,7 @@
-"""No test drops out of `.ci/run` without the mark `weekly`."""
+"""No test drops out of `.ci/run` without the mark `weekly` or `sampled`."""
 
 import os
+import re
 import subprocess
 import sys
 
@@ -17,6 +18,10 @@ def test_plain(): ...
 def test_marked(): ...
 @pytest.mark.weekly
 def test_costly(): ...
+@pytest.mark.slow
+@pytest.mark.sampled
+@pytest.mark.parametrize("case", range(4))
+def test_many(case): ...
 @pytest.mark.slow
 @pytest.mark.interpreted("counts")
 def test_counting(): ...
@@ -51,7 +56,7 @@ def test_each_test_is_in_one_part_and_those_of_the_core_in_two(tmp_path):
     (tmp_path / "pandas.py").write_text("raise ImportError")
     assert collected(tmp_path, "short") == "core plain patching seeded[0] kill"
     (tmp_path / "pandas.py").write_text("")
-    assert collected(tmp_path, "compiled") == "core marked owner six seeded[1] frames disk"
+    assert re.fullmatch(r"core marked (many\S+ ){2}owner six seeded\[1] frames disk", collected(tmp_path, "compiled"))
     assert collected(tmp_path, "interpreted") == "counting"
 
 

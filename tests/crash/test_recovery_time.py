@@ -79,6 +79,7 @@ def test_recovery_does_not_read_the_segments(broker: CrashBroker) -> None:
         assert not checkers[name].result.faults
 
 
+@pytest.mark.weekly
 def test_the_recovery_of_single_records_takes_less_than_half_the_time_of_appending_them(broker: CrashBroker) -> None:
     if broker.process is not None:
         broker.kill()

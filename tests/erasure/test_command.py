@@ -161,6 +161,7 @@ def test_a_cluster_needs_a_work_directory(tmp_path):
     assert "--work-dir" in refused.err
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "archive", sorted(RELEASES.rglob("embedded.tar.xz")), ids=lambda path: str(path.parent.relative_to(RELEASES))
 )

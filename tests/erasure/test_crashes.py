@@ -82,6 +82,7 @@ def files_with_secret(disk):
     return [path for path in Layout(DIRECTORY).files(disk) if holds(disk.content(path), SECRET)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", seeds(2))
 @pytest.mark.parametrize("failure", [Failure.POWER_CUT, Failure.ENOSPC])
 @pytest.mark.parametrize("part", range(PARTS))

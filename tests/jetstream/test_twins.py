@@ -65,6 +65,7 @@ def restarted(database, tmp_path_factory):
     return rounds
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "moves",
     [
@@ -89,6 +90,7 @@ def keys_with_times_near(directory, time_ms):
     return found
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("clock_error_s", "moves"),
     [

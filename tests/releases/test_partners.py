@@ -26,6 +26,7 @@ def test_bookmarks_commands_alarms_and_moved_topics_of_a_release_open_whole(arch
     assert unknown_keys(tmp_path / "partner") == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("archive", ARCHIVES, ids=name_of)
 def test_a_sink_continues_at_the_positions_that_a_release_wrote_to_postgresql(archive, tmp_path, database):
     database.query("DROP SCHEMA public CASCADE")
@@ -34,6 +35,7 @@ def test_a_sink_continues_at_the_positions_that_a_release_wrote_to_postgresql(ar
         partners.check_sink(tmp_path, nats, database)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("archive", sorted(RELEASES.glob("*/partners/embedded.tar.xz")), ids=name_of)
 def test_the_dates_and_the_doubt_of_the_runs_of_a_release_stay(archive, tmp_path):
     unpack(archive, tmp_path)

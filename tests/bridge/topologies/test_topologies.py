@@ -14,6 +14,7 @@ from tests.harness.depth import FIRST_SEED, seeds
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", NAMED)
 def test_each_message_reaches_the_brokers_of_a_named_topology_and_the_traffic_ends(name):
     topology = NAMED[name]

@@ -55,6 +55,7 @@ def test_a_cluster_keeps_them_too(process, seed):
         pytest.fail(report, pytrace=False)
 
 
+@pytest.mark.weekly
 @pytest.mark.parametrize("kind", runs.KINDS)
 def test_a_seed_gives_the_same_packets_in_another_process_and_after_other_seeds(process, kind):
     chosen, packets_of = [FIRST_SEED + 1, FIRST_SEED + 2], partial(runs.packets_of, kind)

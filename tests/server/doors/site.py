@@ -18,8 +18,8 @@ _TOPICS = [
 
 
 def is_sampled(site, how):
-    """Return whether to try only a sample of the combinations, because restarts and clusters take longer."""
-    return DEPTH < 2 and (site == "cluster" or how == RESTART)
+    """Return whether to try only a sample of the combinations. Restarts and clusters take longer."""
+    return (2 if site == "cluster" or how == RESTART else 1) > DEPTH
 
 
 class Node:

@@ -119,6 +119,7 @@ def serve_two_rows(tab, action, answer, later=(OTHER, AIMED)):
     return changes
 
 
+@pytest.mark.sampled
 @pytest.mark.usefixtures("agreeing")
 @pytest.mark.parametrize("action", ACTIONS, ids=lambda action: f"{action.label} at {action.address}")
 def test_neither_a_double_click_nor_a_reordering_hits_another_row(action, broker, tab, visit):
@@ -143,6 +144,7 @@ def test_neither_a_double_click_nor_a_reordering_hits_another_row(action, broker
     assert changes == [AIMED, AIMED, OTHER]
 
 
+@pytest.mark.sampled
 @pytest.mark.usefixtures("agreeing")
 @pytest.mark.parametrize("action", ACTIONS, ids=lambda action: f"{action.label} at {action.address}")
 def test_a_click_that_removes_a_row_leaves_the_next_button_in_place(action, broker, tab, visit):
