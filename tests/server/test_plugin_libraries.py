@@ -65,3 +65,31 @@ def test_the_debian_package_gets_the_library_in_another_directory(refusal, monke
     monkeypatch.setattr(sys, "prefix", "/usr/lib/highway")
     said = refusal("site_login.Plugin")
     assert "--target /usr/local/lib/highway site_directory, then set PYTHONPATH=/usr/local/lib/highway" in said
+
+
+def install_compiled(folder, module, minor):
+    """Add the files of the library `Site-Directory`, whose compiled module is for Python 3.`minor`."""
+    file = f"{module}.cpython-3{minor}-x86_64-linux-gnu.so"
+    (folder / file).parent.mkdir(exist_ok=True)
+    (folder / file).touch()
+    metadata = folder / "site_directory-1.0.dist-info"
+    metadata.mkdir()
+    (metadata / "METADATA").write_text("Name: Site-Directory\nVersion: 1.0\n")
+    (metadata / "RECORD").write_text(f"{file},,\n")
+
+
+@pytest.mark.parametrize("statement", [None, "from . import _core", "from ._core import search"])
+def test_a_library_for_another_python_is_installed_again_in_its_folder(refusal, tmp_path, statement):
+    install_compiled(tmp_path, "site_directory/_core" if statement else "site_directory", minor=11)
+    if statement:
+        (tmp_path / "site_directory/__init__.py").write_text(statement)
+    assert refusal("site_login.Plugin").endswith(
+        "Site-Directory was installed for Python 3.11, so install it again with: sudo pip install --upgrade "
+        f"--python-version=3.{sys.version_info.minor} --only-binary=:all: --target {tmp_path} Site-Directory"
+    )
+
+
+@pytest.mark.parametrize(("module", "minor"), [("unrelated", 11), ("site_directory/_core", sys.version_info.minor)])
+def test_a_library_is_not_blamed_if_it_is_unrelated_or_for_this_python(refusal, tmp_path, module, minor):
+    install_compiled(tmp_path, module, minor)
+    assert "again" not in refusal("site_login.Plugin", without="site_directory")

@@ -1,6 +1,10 @@
 """Says how to install the library that a plugin failed to import."""
 
-from highway.foundations.extras import install_command, library_advice
+import re
+import sys
+lazy from importlib.metadata import distributions
+
+from highway.foundations.extras import add_to_folder, install_command, library_advice
 
 # The modules that amqtt's plugins import -> their packages on PyPI.
 _PACKAGES = {
@@ -14,6 +18,7 @@ _PACKAGES = {
     "sqlalchemy": "sqlalchemy[asyncio]",
 }
 _JWT_PLUGINS = "amqtt.contrib.jwt."
+_COMPILED_FOR = re.compile(r"\.cpython-3(\d+)-.+\.so$")
 
 
 def import_advice(module: str, plugin: str) -> str:
@@ -29,14 +34,28 @@ def import_advice(module: str, plugin: str) -> str:
     return f"if the plugin's manual names no other package for it, install it with: {library_advice(module)}"
 
 
+def _reinstall_advice(module: str) -> str:
+    """Return what to do if a module belongs to a library that was compiled for another version of Python, or ""."""
+    package = module.partition(".")[0]
+    for library in distributions():
+        files = [file for file in library.files or () if file.parts[0].partition(".")[0] == package]
+        minors = {int(found[1]) for file in files if (found := _COMPILED_FOR.search(file.name))}
+        if minors and sys.version_info.minor not in minors:
+            command = add_to_folder(library.name, str(library.locate_file("")))
+            return f"{library.name} was installed for Python 3.{max(minors)}, so install it again with: {command}"
+    return ""
+
+
 def describe_cause(error: BaseException, plugin: str = "") -> str:
-    """Describe the root cause of an exception, with the remedy for a missing library.
+    """Describe the root cause of an exception, with the remedy for a missing or outdated library.
 
     amqtt wraps the original error in its own exception.
     """
     while error.__cause__ is not None:
         error = error.__cause__
     cause = f"{type(error).__name__}: {error}"
+    if isinstance(error, ImportError) and error.name and (advice := _reinstall_advice(error.name)):
+        return f"{cause}; {advice}"
     if isinstance(error, ModuleNotFoundError) and error.name:
         return f"{cause}; {import_advice(error.name, plugin)}"
     return cause
