@@ -1,6 +1,5 @@
 """Print the libraries of this environment with their licences, for the file `copyright` of the package."""
 
-import platform
 import re
 import sys
 import sysconfig
@@ -21,8 +20,5 @@ def describe(library: Distribution) -> str:
 
 
 if __name__ == "__main__":
-    sys.stdout.write(
-        f"\nPython {platform.python_version()} (PSF-2.0)\n  {FOLDER.removesuffix('site-packages')}LICENSE.txt\n"
-    )
     for found in sorted(distributions(), key=lambda library: library.name.lower()):
         sys.stdout.write(f"\n{describe(found)}\n")
