@@ -1,4 +1,4 @@
-"""An ARM package in an emulated Debian without systemd. `make packages ARCH=armhf` runs this file."""
+"""An ARM package in an emulated Debian without systemd. `make packages ARCH=arm64 PYTHON=...` runs this file."""
 
 import shutil
 from collections.abc import Iterator
@@ -6,32 +6,19 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.guides import README, blocks, commands_of
 from tests.packages.debian import APT_INSTALL, ARCH, IS_EMULATED, build_package, copy_of, run_online, system_with
+from tests.packages.shell_scripts import PREAMBLE, readme_example
 
 pytestmark = [
     pytest.mark.timeout(3 * 3600),  # the first test waits for debootstrap and the build
     pytest.mark.skipif(not IS_EMULATED, reason="check_deb.py tests this package in a booted system"),
 ]
 
-PREAMBLE = """
-ip link set lo up
-cd "$(mktemp -d)"
-serve() {
-    : >log
-    highway serve "$@" 2>>log &
-    until grep -q 'highway: ready' log; do
-        kill -0 $! || { cat log >&2; exit 1; }
-        sleep 1
-    done
-}
-"""
-
 
 @pytest.fixture(scope="module")
 def root() -> Iterator[Path]:
     package = build_package()
-    root = copy_of(system_with("clients", "python3 mosquitto-clients iproute2"), "checked")
+    root = copy_of(system_with("clients", "mosquitto-clients iproute2"), "checked")
     shutil.copyfile(package, root / "srv" / "highway.deb")
     run_online(root, f"{APT_INSTALL} /srv/highway.deb")
     yield root
@@ -46,21 +33,13 @@ def output_of(root: Path, script: str) -> list[str]:
 
 
 def test_compiled_code_runs_on_the_emulated_cpu(root: Path) -> None:
-    cpu, _version, module = output_of(root, "uname -m; highway --version 2>&1")
+    cpu, _version, _bundled, module = output_of(root, "uname -m; highway --version 2>&1")
     assert (cpu, module) == ({"armhf": "armv7l", "arm64": "aarch64"}[ARCH], "compiled code: in use")
 
 
 def test_the_example_of_the_readme(root: Path) -> None:
-    script, expected = [], []
-    for command, output in commands_of(blocks(README, "console")[0]):
-        if command.startswith("make run"):
-            script.append("serve")
-        elif command.startswith("kill -9"):
-            script.append("kill -9 $!; wait $! || test $? = 137; serve")
-        else:
-            script.append(command)
-            expected += output
-    assert output_of(root, "\n".join(script)) == expected
+    script, expected = readme_example()
+    assert output_of(root, script) == expected
 
 
 # On a 32-bit CPU, compiled code takes another path for integers from 2**30: times, checksums, and these intervals.

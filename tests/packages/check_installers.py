@@ -1,4 +1,7 @@
-"""pip, pipx and uv install compiled code, from a wheel and from a git URL. `make packages` runs this file."""
+"""pip, pipx and uv install compiled code from a wheel and a git URL, and run the README's example.
+
+`make packages` runs this file.
+"""
 
 import os
 import subprocess
@@ -7,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.packages.shell_scripts import PREAMBLE, readme_example
 from tests.packages.small_source import copy_with_one_compiled_module
 
 pytestmark = pytest.mark.timeout(1800)  # each installation downloads the libraries
@@ -42,11 +46,18 @@ def version_after_installing(installer: str, source: str, clone: Path, folder: P
 
 @pytest.mark.parametrize("kind", ["wheel", "git"])
 @pytest.mark.parametrize("installer", INSTALLERS)
-def test_an_installation_runs_compiled_code(
+def test_an_installation_runs_compiled_code_and_the_example_of_the_readme(
     request: pytest.FixtureRequest, clone: Path, tmp_path: Path, installer: str, kind: str
 ) -> None:
     source = str(request.getfixturevalue("wheel")) if kind == "wheel" else f"git+{clone.as_uri()}"
-    assert version_after_installing(installer, source, clone, tmp_path) == "compiled code: in use\n"
+    assert version_after_installing(installer, source, clone, tmp_path).endswith("\ncompiled code: in use\n")
+
+    script, expected = readme_example()
+    # With its own process ids, the script takes its broker with it when it ends.
+    isolated = ["timeout", "--signal=KILL", "300", "unshare", "--net", "--pid", "--kill-child", "--mount-proc"]
+    variables = {"PATH": f"{tmp_path}/bin:/usr/sbin:/usr/bin:/sbin:/bin", "TMPDIR": str(tmp_path)}
+    printed = subprocess.check_output([*isolated, "bash", "-ec", PREAMBLE + script], env=variables, text=True)
+    assert printed.splitlines() == expected
 
 
 def test_an_installation_with_a_failing_compiler_works_and_says_so(clone: Path, tmp_path: Path) -> None:
