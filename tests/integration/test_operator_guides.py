@@ -102,4 +102,4 @@ def test_the_guide_to_installing_shows_this_version_and_makes_a_password_file(tm
     terminal.run("users add", typed="a long password\n")
     assert (tmp_path / "passwd").read_text().startswith("sensor-1:")
     # These need root, a registry or a cluster. tests/packages runs those for the package.
-    assert terminal.programs_left() == {"sudo", "make", "pipx", "docker", "cp", "helm", "kubectl"}
+    assert terminal.programs_left() == {"sudo", "make", "uv", "pipx", "docker", "cp", "helm", "kubectl"}
