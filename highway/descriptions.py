@@ -147,8 +147,7 @@ class Description(NamedTuple):
     def as_stored(self) -> dict[str, Any]:
         """Return the members of a stored object: `description`, and `add` and `bits` if a field has those keys.
 
-        Earlier releases ignore new members beside `description`, but refuse them within it. That matters even after the
-        key is removed, because the description of a removed entry stays stored.
+        Data format 8 allows new members beside `description`, but not within it.
         """
         plain = self._replace(fields=tuple(field._replace(add=None, bits=None) for field in self.fields))
         members = {"description": plain.as_json()}

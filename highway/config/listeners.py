@@ -1,5 +1,6 @@
 """Check the listeners for duplicate addresses, unusable certificates and unauthenticated network access."""
 
+import ssl
 import time
 from pathlib import Path
 from typing import Any
@@ -159,6 +160,9 @@ def _check_tls(document: Document, path: KeyPath, tls: TlsSection, *, refuses_ex
 
 
 def _check_keys(document: Document, path: KeyPath, file: Path) -> None:
+    if not ssl.HAS_PSK:
+        fault = "this Python's OpenSSL was built without pre-shared keys; use the Debian package or the Docker image"
+        document.add(path, fault, document.key_mark_of(path))
     key = (*path, "file")
     try:
         for warning in read_key_file(file).warnings():

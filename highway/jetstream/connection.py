@@ -30,7 +30,8 @@ from .access import Access, takes_anyone
 from .errors import NoResponderError, RefusedError, UnavailableError
 
 MIN_VERSION = (2, 14)
-RECOMMENDED_VERSION = (2, 14, 2)  # see `Link.purge`
+_SAFE_PURGES = (2, 14, 2)  # see `Link.purge`
+RECOMMENDED_VERSION = (2, 15, 4)  # it also syncs the folders of new files
 SILENT_S = 3  # switch servers if a ping or handshake gets no answer within this time
 _PING_S = 1.0
 _RETRY_S = 0.25
@@ -124,7 +125,7 @@ def _check_version(server: str, version: tuple[int, int, int]) -> None:
     if version < MIN_VERSION:
         why = f"the NATS server {server} has version {version[0]}.{version[1]}"
         raise StorageError(why, "Highway needs {}.{} or later".format(*MIN_VERSION))
-    if version < RECOMMENDED_VERSION:
+    if version < _SAFE_PURGES:
         _warn_of_version(version)
 
 

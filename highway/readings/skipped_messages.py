@@ -2,7 +2,7 @@
 
     J/s NUL <reader>      JSON: the members of `Skipped`
 
-The record is no `Part` of `broker.recent_losses`, because earlier releases fail at an unknown part.
+The record is no `Part` of `broker.recent_losses`, because a new part would be a new format.
 
 Owner: the event loop.
 """

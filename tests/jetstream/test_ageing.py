@@ -97,7 +97,7 @@ def test_servers_with_the_fault_in_purges_get_one_warning(caplog, version, warni
     connection._warn_of_version.cache_clear()
     for server in "abca":
         connection._check_version(server, version)
-    assert caplog.text.count("2.14.2 or later") == warnings
+    assert caplog.text.count("2.15.4 or later") == warnings
 
 
 def test_an_earlier_server_is_refused():

@@ -24,8 +24,6 @@ from tests.server.manual_loop import Loop
 AT_START = 300_000
 MIB = 1024 * 1024
 
-pytestmark = pytest.mark.skipif(not gc.get_threshold()[2], reason="an incremental collector has other generations")
-
 
 class Cycle:
     def __init__(self):

@@ -19,6 +19,7 @@ def refusal(monkeypatch, tmp_path):
     monkeypatch.setattr(extras, "find_spec", lambda name: name)
     (tmp_path / "site_login.py").write_text("import site_directory\n")
     (tmp_path / "site_ldap.py").write_text("import ldap\n")
+    (tmp_path / "site_lazy.py").write_text("lazy import ldap\nldap.initialize\n")
     (tmp_path / "site_outdated.py").write_text("import json.absent\n")
     monkeypatch.syspath_prepend(tmp_path)
 
@@ -40,6 +41,7 @@ def refusal(monkeypatch, tmp_path):
         (JWT_PLUGIN, "sqlalchemy", "`jwt` with: python -m pip install 'PyJWT>=2.16' 'sqlalchemy>=2.1.11'"),
         ("amqtt.contrib.http.UserAuthHttpPlugin", "sqlalchemy", "python -m pip install 'sqlalchemy[asyncio]'"),
         ("site_ldap.Plugin", "ldap", "python -m pip install python-ldap"),
+        ("site_lazy.Plugin", "ldap", "python -m pip install python-ldap"),
         ("site_login.Plugin", None, "no other package for it, install it with: python -m pip install site_directory"),
     ],
 )

@@ -49,9 +49,9 @@ def _reinstall_advice(module: str) -> str:
 def describe_cause(error: BaseException, plugin: str = "") -> str:
     """Describe the root cause of an exception, with the remedy for a missing or outdated library.
 
-    amqtt wraps the original error in its own exception.
+    amqtt wraps the original error in its own exception. The cause of a failed `lazy import` only repeats its line.
     """
-    while error.__cause__ is not None:
+    while error.__cause__ is not None and not str(error.__cause__).startswith("lazy import of "):
         error = error.__cause__
     cause = f"{type(error).__name__}: {error}"
     if isinstance(error, ImportError) and error.name and (advice := _reinstall_advice(error.name)):

@@ -3,7 +3,7 @@
     J/c NUL <the log's name in its topic entry>      JSON: commit time of the last such deletion
 
 A size limit deletes the oldest segments, which have the only messages of quiet topics. The record is no `Part` of
-`broker.recent_losses`, because earlier releases fail at an unknown part.
+`broker.recent_losses`, because a new part would be a new format.
 
 Owner: the event loop.
 """

@@ -2,7 +2,6 @@
 
 import json
 import time
-from importlib.metadata import version
 
 import pytest
 
@@ -44,7 +43,6 @@ def test_a_missing_acknowledgement_times_out():
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(version("paho-mqtt").startswith("2.1."), reason="paho 2.1 ignores the Server Keep Alive")
 def test_an_idle_client_pings_within_a_short_keep_alive(monkeypatch):
     with FakeBroker(server_keep_alive=1) as broker, CommandClient(at(broker)) as client:
         waits_s, loop = [], client._client.loop

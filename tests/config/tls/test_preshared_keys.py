@@ -50,6 +50,14 @@ def test_a_wrong_line_is_named_but_not_quoted(keys, line, fault):
     assert KEY not in str(caught.value)
 
 
+def test_an_openssl_without_pre_shared_keys_is_named(load, monkeypatch):
+    monkeypatch.setattr("ssl.HAS_PSK", False)
+    with pytest.raises(
+        ConfigError, match=r"c.yaml:2:\d+: listeners.devices.psk: this Python's OpenSSL was built without"
+    ):
+        load(LISTENER)
+
+
 @pytest.mark.parametrize(
     ("keys_of_listener", "fault"),
     [
