@@ -84,6 +84,7 @@ class Gateway(Vehicle):
         return largest
 
 
+@pytest.mark.weekly
 def test_ten_times_as_many_runs_add_at_most_a_fifth_to_files_state_and_reads(tmp_path, monkeypatch):
     monkeypatch.setattr("highway.broker.operations.run_lists.MAX_RUNS", 20)  # so that the young site reaches this cap
     with asyncio.Runner() as runner:

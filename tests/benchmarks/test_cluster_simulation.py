@@ -49,6 +49,7 @@ def test_slow_motion_stretches_real_time_but_not_the_time_of_the_process(tmp_pat
     assert 0.015 < own_s < real_s / 10
 
 
+@pytest.mark.weekly
 @needs_slow_motion
 @pytest.mark.slow
 def test_a_short_run_gives_a_rate_for_every_load(capsys):
@@ -58,6 +59,7 @@ def test_a_short_run_gives_a_rate_for_every_load(capsys):
     assert "0" not in rates.values()
 
 
+@pytest.mark.weekly
 @needs_slow_motion
 @pytest.mark.slow
 def test_the_bystander_follows_the_streams_but_handles_no_publish(capsys):

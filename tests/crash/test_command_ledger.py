@@ -33,6 +33,7 @@ Mailboxes.withdraw = lambda self, commands: [self.table.remove(one) or one for o
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", FAULTS)
 def test_the_ledger_finds_a_planted_fault(tmp_path, kind):
     broker = BrokerProcess(tmp_path, topics=[entry | {"durability": "SAFE"} for entry in ENTRIES])

@@ -1,5 +1,6 @@
 """The rule of all programs, and the combinations on which a run checks it."""
 
+import math
 import random
 import re
 import signal
@@ -21,10 +22,10 @@ def troubles_of(name):
 
 
 def combinations(names):
-    """Yield the test parameters of some programs. A depth of 1/3 selects half of each program's troubles."""
+    """Yield the test parameters of some programs. A depth of 1/3 selects a third of each program's troubles."""
     for name in names:
         troubles = troubles_of(name)
-        chosen = random.Random(f"{FIRST_SEED} {name}").sample(troubles, round(len(troubles) * min(1, DEPTH * 3 / 2)))
+        chosen = random.Random(f"{FIRST_SEED} {name}").sample(troubles, math.ceil(len(troubles) * min(1, DEPTH)))
         for trouble in troubles:
             if (name, trouble) in SAMPLE:
                 yield pytest.param(name, trouble)

@@ -434,6 +434,7 @@ def test_operations_leave_only_cycles_of_libraries(site, load):
     assert not any(name.startswith("highway.") for name in cycles), " ".join(cycles)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("load", [idle_bridges, sending_bridges, connecting_bridges, failing_sinks])
 def test_reset_connections_of_forwarders_leave_only_cycles_of_libraries(tmp_path, authority, trusting, load):
     """Each load has its own broker, because removing a bridge or a sink leaves cycles, once."""

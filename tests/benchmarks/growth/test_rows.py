@@ -58,6 +58,7 @@ def test_a_row_misses_by_its_growth_above_the_noise_or_by_a_pause(limit, usual_s
     assert (result.badness > 1) == bool(misses)
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_every_row_does_its_job_on_a_tiny_site():
     tiny, _ = sizes_of(ROWS[0], scale=0)
@@ -71,6 +72,7 @@ def test_every_row_does_its_job_on_a_tiny_site():
     assert failures == {}
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_the_report_has_the_chosen_rows_and_names_one_that_fails(capsys, monkeypatch):
     broken = Row("broken ping", ONE, lambda site: site.do("GET nothing"))

@@ -74,6 +74,7 @@ def count_waits(setup, steps, name):
     return count
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("interruption", interruptions(""))
 @pytest.mark.parametrize("kind", REQUESTS)
 def test_a_request_is_interrupted_at_each_point_where_it_waits(kind, interruption):

@@ -31,6 +31,7 @@ def wait_for_first_bytes(client):
     assert select.select([client.socket], [], [], client.timeout)[0]
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @with_each_listener
 @pytest.mark.parametrize("kind", ["live", "missed", "resent", "retained"])
