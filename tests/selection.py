@@ -4,7 +4,7 @@ short          `make test`: the tests outside `SLOW_FOLDERS` that lack the mark 
 compiled       the other tests, and the short ones in `CORE_FOLDERS` again, because compiled code is another program
 interpreted    the other tests that have the mark `interpreted`, which a run with compiled code skips
 
-Together, they are `.ci/run`. They leave out the tests with the mark `weekly`, and two thirds of the cases of a test with
+Together, they are `.ci/run`. They leave out the tests with the mark `weekly`, and two thirds of the slow cases of a test with
 the mark `sampled`. A run without `--part`, such as `make test-all`, has all of them.
 """
 
@@ -60,7 +60,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 @pytest.hookimpl(tryfirst=True)  # before `-k` and pytest's reordering, which must not change a sample
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]) -> None:
     if part := config.option.part:
-        sampled = [item for item in items if item.get_closest_marker("sampled")]
+        sampled = [item for item in items if item.get_closest_marker("sampled") and not is_short(item)]
         for name, group in groupby(sampled, lambda item: item.nodeid.partition("[")[0]):
             cases = list(group)
             for case in Random(f"{FIRST_SEED} {name}").sample(cases, len(cases) * 2 // 3):

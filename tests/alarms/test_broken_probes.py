@@ -47,6 +47,7 @@ def report(site, *values):
     return site.changes()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("only_changes", [False, True])
 @pytest.mark.parametrize(
     ("values", "expected"),
@@ -92,6 +93,7 @@ def test_a_field_with_another_name_and_path_is_not_expected(site):
     assert report(site, *[-20] * 12) == []
 
 
+@pytest.mark.sampled
 @by_reload_and_restart
 @pytest.mark.parametrize(("values", "expected"), [([85], MISSING), ([85, None], MISSING), ([None], [])])
 @pytest.mark.parametrize("before", [{"alarm": None}, {"name": "t"}, {"valid": [-55, 80]}])

@@ -161,6 +161,7 @@ def test_an_edited_rule_decides_anew_whether_the_last_null_counts(site, apply, b
     assert (site.changes(), after(site, 601)) == ([], expected)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("only_changes", [False, True])
 @pytest.mark.parametrize("first_with_date", [{"value": "open"}, {"value": None}, {"battery": 80}])

@@ -40,6 +40,7 @@ def changes_after(site, seconds):
     return site.changes() + after(site, seconds)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @by_reload_and_restart
 @pytest.mark.parametrize(
@@ -238,6 +239,7 @@ def expire_messages(site):
     assert log.log_start_offset == log.log_end_offset
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @by_reload_and_restart
 @pytest.mark.parametrize(("level", "alarms"), [(None, MISSING), (120, [("above", 120)])])

@@ -68,6 +68,7 @@ KEPT = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kept", KEPT.values(), ids=KEPT)
 def test_request_ids_leave_before_older_topics(broker, tmp_path, kept):
     requests = topics("rpc", LIMIT - len(kept), clients=4)
@@ -76,6 +77,7 @@ def test_request_ids_leave_before_older_topics(broker, tmp_path, kept):
     assert "rpc/0" not in listed
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "requests",
     [topics("rpc", 380, clients=380), topics("meter", 380), topics("rpc", 380, intervals_ms=(40,))],
@@ -102,6 +104,7 @@ def test_stored_sensors_are_merged_into_a_list_that_request_ids_have_filled(brok
 FEW_TIMES = (20_000, 90_000)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "kept",
     [

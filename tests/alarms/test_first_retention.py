@@ -60,6 +60,7 @@ def test_retention_does_not_wait_for_alarms_that_stay_behind(tmp_path, monkeypat
     assert events_after_a_crash(tmp_path, monkeypatch, reader, reading_s=3600) == ["retention"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("error", [StorageError, ZeroDivisionError])
 @pytest.mark.parametrize("reader", ["values.check._read", "silence.watch.DeviceWatch._read"])
 def test_retention_does_not_wait_for_alarms_that_fail(tmp_path, monkeypatch, task_failures, reader, error):

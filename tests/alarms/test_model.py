@@ -352,6 +352,7 @@ def site(tmp_path, monkeypatch):
         yield WatchedSite(tmp_path, runner)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("campaign", "seed"),
     [
@@ -371,6 +372,7 @@ def test_alarms_and_pages_are_those_of_the_model(site, campaign, seed, monkeypat
     assert sum(map(len, run.got.values())) > 5
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", seeds(12))
 def test_after_corrections_the_open_alarms_are_those_of_the_last_values(site, seed):
     run = Corrections(site, random.Random(seed))

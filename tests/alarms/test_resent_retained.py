@@ -131,6 +131,7 @@ def test_the_mark_keeps_the_publisher_and_refuses_no_long_properties(length, is_
     assert is_sign_of_life(*marked, b"dry") != is_marked
 
 
+@pytest.mark.sampled
 @needs_broker
 @pytest.mark.parametrize(
     "bridge",

@@ -73,6 +73,7 @@ def test_a_held_value_clears_without_a_further_reading(site):
     assert after(site, 2) == [("ok", USUAL)]
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("has_clock_battery", [True, False])
 @pytest.mark.parametrize("sensor", ["periodic", "dated", "only_changes"])

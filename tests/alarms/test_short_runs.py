@@ -129,6 +129,7 @@ class Shifts:
                 assert not self._is_due(topic, watch.in_run_s - late_s, watch.surely_s - late_s), (topic, vars(watch))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("boot_date", "sync_s"), [("right", 0), ("same", 0), ("older", 0), ("right", 1.5)])
 @pytest.mark.parametrize("seed", seeds(2))
 def test_no_alarm_is_false_or_later_than_the_manual_allows(site, boot_date, sync_s, seed):
@@ -303,6 +304,7 @@ def test_an_open_door_fires_after_a_boot_with_an_older_date(site, step_s):
     assert site.states() == OPEN
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("boots_with", ["the same date", "the saved date", "1970"])
 def test_without_a_clock_battery_messages_age_only_while_the_broker_runs(site, boots_with):
     site.kill(road(DAY_S) | {"retention": "10m"})

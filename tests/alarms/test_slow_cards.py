@@ -82,6 +82,7 @@ class Probe:
         self.next_fault_s = now_s + 2 * long_s + self.chance.randint(0, 5)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("sync_s", [1.5, 2, 2.3, 4])
 @pytest.mark.parametrize("seed", seeds(1))
 def test_each_long_fault_fires_once_and_no_short_one_does(site, sync_s, seed):

@@ -11,6 +11,7 @@ from tests.harness import packets
 from tests.harness.depth import seeds
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(16))
 def test_alarms_agree_with_what_the_sensors_really_measure(tmp_path, seed):

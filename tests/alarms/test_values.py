@@ -25,6 +25,7 @@ def test_a_backlog_gives_the_alarms_that_live_readings_would_have_given(site):
     assert site.harness.storage.logs["_alarms"].high_watermark == 2
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("alarm", "values", "expected"),

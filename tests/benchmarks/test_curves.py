@@ -11,6 +11,7 @@ from tests.benchmarks.curve_load import topic_windows
 from tests.benchmarks.curves import CURVES, Curve, curve_points, write_curves
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("curve", CURVES, ids=lambda curve: curve.name)
 def test_a_curve_is_measured_and_written(curve: Curve, tmp_path: Path) -> None:
     points = curve_points(curve, (10, 50), 200, 1, tmp_path)

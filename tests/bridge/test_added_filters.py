@@ -143,6 +143,7 @@ async def test_an_added_filter_brings_the_current_retained_values(site, was_conn
     assert await site.forwarded() == {"p/b": ["current"], "q/a": ["current"]}
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(12))
 def test_random_edits_outages_and_moves_lose_no_message_or_alarm_and_send_no_older_one(seed):

@@ -26,6 +26,7 @@ def copy_of(harness, directory):
     return BrokerHarness(shutil.copytree(harness.directory, directory / "copy"), clock=clock)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("centre", LAYOUTS, indirect=True)
 @pytest.mark.parametrize("has_ended", [False, True], ids=["session", "no session"])
@@ -220,6 +221,7 @@ async def test_a_refused_command_that_cannot_wait_at_the_centre_is_a_dead_letter
     assert losses(bridge) == {"skipped": 2, "set_aside": 2}
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("centre", LAYOUTS, indirect=True)
 @pytest.mark.parametrize("has_ended", [False, True], ids=["session", "no session"])

@@ -37,6 +37,7 @@ def test_messages_that_were_stored_while_the_link_was_away_are_sent_at_the_conne
     assert stored(pair) == numbers(100)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("fault", ["reset", "close", "strand"])
 def test_each_message_is_stored_once_though_the_link_breaks(new_pair, fault):
     pair = new_pair(ack_timeout="300ms")

@@ -398,6 +398,7 @@ async def log_in(site, bridge, ends):
     return peer
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(("address", "settings", "ends", "brokers"), THIRD_PARTIES)
 @in_loop
@@ -414,6 +415,7 @@ async def test_a_third_party_is_skipped_only_if_an_earlier_broker_certainly_send
     assert len(await b.send_to_third_party(outer[b], peer)) == brokers - 1
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(("address", "settings", "ends", "brokers"), THIRD_PARTIES)
 @in_loop

@@ -43,6 +43,7 @@ def central_broker(directory, port, certified_name=None, **listener):
     return central, settings
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("certified_name", [None, "localhost"], ids=["plain", "tls"])
 @pytest.mark.parametrize("transport", ["tcp", "websocket"])

@@ -36,6 +36,7 @@ async def test_queued_qos_2_commands_are_taken_once(tmp_path, protocol, item, st
             assert (later.session_present, later.waiting_messages()) == (True, [])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("make", ["mosquitto", "nats-server"])
 @pytest.mark.parametrize("topics", [["c/door in 1", "c/# in 1"], ["c/# in 1"]], ids=["added", "replaced"])
 @in_loop

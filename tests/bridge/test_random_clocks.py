@@ -164,6 +164,7 @@ def gateway(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Gateway]
     gateway.harness.dispose()
 
 
+@pytest.mark.sampled
 def test_a_wrong_clock_harms_only_what_was_stored_while_it_was_wrong(gateway: Gateway) -> None:
     with FakeBroker() as central:
         asyncio.run(gateway.forward(central))  # the bridge gets its position

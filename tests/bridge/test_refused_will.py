@@ -18,6 +18,7 @@ def has_retained_will(connect):
     return connect[7] & 0x20
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("protocol", "refusal"), [(5, NOT_AUTHORIZED), (5, "close"), ("3.1.1", 5), ("3.1.1", "close")])
 def test_the_error_names_the_will_and_the_remedy(new_gateway, protocol, refusal):
     with FakeBroker() as cloud:
@@ -52,6 +53,7 @@ def test_the_settings_of_the_guide_for_aws_retain_nothing(new_gateway, monkeypat
     assert {(message.payload, message.retain) for message in published} == {(b"21", False)}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("protocol", "refusal", "is_named"),
     [(5, "close", True), (5, 0x84, True), (5, NOT_AUTHORIZED, False), ("3.1.1", "close", False)],

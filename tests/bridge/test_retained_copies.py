@@ -134,6 +134,7 @@ def new_site(tmp_path, new_gateway):
         yield new_site
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "protocol", "retain"),

@@ -113,6 +113,7 @@ async def test_a_gateway_that_retains_nothing_gets_no_command_again(gateway, cen
     assert stored(gateway) == [b"old"] * 3
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("centre", LAYOUTS, indirect=True)
 @pytest.mark.parametrize("seed", seeds(2))

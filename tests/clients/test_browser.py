@@ -68,6 +68,7 @@ def open_html(page, directory, html):
     page.goto((directory / "page.html").as_uri())
 
 
+@pytest.mark.weekly
 @pytest.mark.parametrize("scheme", ["ws", "wss"])
 def test_a_burst_of_50_mb_arrives_whole_and_in_order(site, page, office, tmp_path, scheme):
     open_html(page, tmp_path, '<script src="mqtt.min.js"></script>')

@@ -24,6 +24,7 @@ StoredClaims.adding = lambda claims, added, start_ms: adding(claims.without(adde
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("wide", "crowd"), [("refuse", 0), ("filter", 0), ("filter", FEW_READERS // len(USERS) + 1)])
 @pytest.mark.parametrize("seed", seeds(2))
 def test_apps_get_all_readings_of_their_devices_and_no_others(tmp_path, seed, wide, crowd):
@@ -32,6 +33,7 @@ def test_apps_get_all_readings_of_their_devices_and_no_others(tmp_path, seed, wi
         ClaimLedger([broker], auth, seed, crowd).run(steps=300, kills=3)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("fault", "kind"), [(STARTS_ARE_IGNORED, "leak"), (A_REPEATED_VALUE_STARTS_AGAIN, "loss")], ids=["leak", "loss"]
 )

@@ -126,6 +126,7 @@ def test_a_full_disk_stops_only_publishers_and_only_until_there_is_space(disk: L
     check_all_stored(broker, fillers)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("end", ["kill", "stop"])
 def test_a_broker_starts_on_a_full_disk_and_serves_readers(disk: LoopDisk, broker: CrashBroker, end: str) -> None:
     broker.start()

@@ -73,6 +73,7 @@ def expected_of(aspect, way, published):
     return [(number, 0) for number, _ in published]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("clock", "operation"), list(product(CLOCKS, OPERATIONS)) if DEPTH > 1 else SELECTION)
 def test_the_ways_agree(tmp_path, clock, operation):
     go_wrong, become_right = CLOCKS[clock]

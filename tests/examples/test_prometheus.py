@@ -74,6 +74,7 @@ COURSES = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("course", COURSES)
 @pytest.mark.parametrize("alert", COUNTERS)
 def test_a_loss_fires_an_alert_for_an_hour(tmp_path, alert, course):

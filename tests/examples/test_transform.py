@@ -138,6 +138,7 @@ def test_a_result_has_the_brokers_time_and_none_of_the_publishers_properties(bro
     assert stored_numbers(broker) == [1, 2]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("original_time", ["soon", "", "-5", "9" * 5000], ids=["text", "empty", "negative", "long"])
 def test_an_original_time_that_is_no_time_leaves_the_brokers(broker, start, original_time):
     watcher, sensor = watch_results(broker), RawClient5.connected(broker.port, "sensor")

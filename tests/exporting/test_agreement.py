@@ -81,6 +81,7 @@ def site(tmp_path_factory):
         yield broker, truth
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("log", ENTRIES)
 def test_all_readers_agree_with_a_plain_computation(site, log, tmp_path, monkeypatch):
     broker, truth = site
@@ -113,6 +114,7 @@ def test_all_readers_agree_with_a_plain_computation(site, log, tmp_path, monkeyp
     assert exported == truth[log]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "statement",
     [

@@ -58,6 +58,7 @@ def test_a_statement_that_computes_and_needs_the_text_is_refused():
         ask("select sin(v) from readings", MOSTLY_TEXT)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "statement",

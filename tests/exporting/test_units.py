@@ -35,6 +35,7 @@ def test_topics_with_different_senml_units_are_computed_with_only_if_the_stateme
 ROOMS = (b"room/a", "Cel", 20), (b"room/b", "Cel", 22), (b"lab/c", "K", 293)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "statement",
     [
@@ -188,6 +189,7 @@ def test_the_units_of_topics_that_a_statement_leaves_out_do_not_count(statement,
     assert ask(statement, logs) == (rows, "")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("statement", "first"),
     [

@@ -59,6 +59,7 @@ def random_rows(random, steps, depth):
     return f"({random.choice(steps).format(**parts)})"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", seeds(40))
 def test_a_statement_is_refused_if_its_result_mixes_units(seed):
     random = Random(seed)

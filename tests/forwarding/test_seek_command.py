@@ -41,6 +41,7 @@ def lag(broker):
     return ask(broker, "bridges/up")["lag_records"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["bridge", "http", "influxdb", "kafka", "notify", "parquet", "postgresql", "unpack"])
 def test_a_backlog_is_skipped_only_on_request(tmp_path, kind):
     def run(verb, *words):

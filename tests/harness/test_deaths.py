@@ -28,6 +28,7 @@ def signal_from_outside(process, number):
     wait_until(lambda: psutil.Process(process.pid).status() == psutil.STATUS_ZOMBIE)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("is_forked", "number"), [(True, signal.SIGSEGV), (True, signal.SIGKILL), (False, signal.SIGBUS)]

@@ -61,6 +61,7 @@ def test_the_announced_share_leaves_out_readings_that_are_already_deleted(site, 
     assert site.get("imports/target?topic=room/0")["free_bytes"] <= 100 * 2**20 - on_disk
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("how", ["reload", "restart"])
 @pytest.mark.parametrize("mistake", [{"history": "18m"}, {"history_bytes": "1MiB"}])
 def test_a_corrected_limit_gets_the_readings_of_all_stored_messages(site, how, mistake):
@@ -81,6 +82,7 @@ def test_a_corrected_limit_gets_the_readings_of_all_stored_messages(site, how, m
     assert site.get("status")["history"][0]["lost"] == 0
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("how", ["reload", "restart"])
 @pytest.mark.parametrize("entry", [PLAIN, PLAIN | {"log": "renamed"}])
 def test_a_writer_finishes_its_log_and_then_copies_nothing_more(site, how, entry):

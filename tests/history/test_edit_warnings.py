@@ -16,6 +16,7 @@ LONG_LAB = LAB | {"history": "10y"}
 SCALED = {"fields": {"n": {"scale": 0.1}}}
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after", "warning"),

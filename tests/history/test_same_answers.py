@@ -203,6 +203,7 @@ class Twins:
         await self.site.stop_writers()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("style", "seed"), CASES)
 def test_a_history_gives_the_answers_of_the_messages(style, seed, tmp_path):
     async def run():

@@ -71,6 +71,7 @@ def test_readings_that_do_not_compress_get_several_blocks():
     assert [content for block in blocks for content in Block(block).contents()] == sent
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("sensors", "interval_s", "make", "stored_rounds"),
     [

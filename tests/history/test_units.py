@@ -20,6 +20,7 @@ def pack(unit, value, other_records):
     return json.dumps([*others, {"n": "temp", "u": unit, "v": value}]).encode()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("other_records", [1, 70])
 @pytest.mark.parametrize("history", [None, "3650d"])
 @pytest.mark.parametrize("readings", [None, "senml"])
@@ -48,6 +49,7 @@ def test_a_change_of_unit_is_not_averaged(tmp_path, monkeypatch, readings, histo
     assert query(tmp_path / "data", "select avg(other0) from readings") == ([(3,)], "")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("other_records", [1, 70])
 @pytest.mark.parametrize("history", [None, "3650d"])
 def test_a_change_of_unit_in_a_nested_pack_is_not_averaged(tmp_path, history, other_records):

@@ -73,6 +73,7 @@ def test_a_session_that_has_changed_its_listener_keeps_nothing_of_the_other_tena
     assert "left out: the subscription of 't/a/#s' to 't/b/x'" in notes
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("conf", "acl"),

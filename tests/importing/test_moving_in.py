@@ -185,6 +185,7 @@ def test_a_bridge_forwards_its_queue_and_not_those_of_others(tmp_path):
     assert sorted(topic for topic, _ in central.received) == ["a/1", "a/2", "a/3", "a/new"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("lines", "admitted"),
     [

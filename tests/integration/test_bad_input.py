@@ -287,6 +287,7 @@ DAMAGE: dict[str, Callable[[BrokerProcess], None]] = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("case", DAMAGE)
 def test_a_damaged_segment_loses_only_its_range_which_is_reported(tmp_path: Path, case: str) -> None:
     broker, before = broker_with_segments(tmp_path)
@@ -354,6 +355,7 @@ HARMLESS: dict[str, Callable[[BrokerProcess], None]] = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("case", HARMLESS)
 def test_damage_to_files_that_can_be_rebuilt_loses_nothing(tmp_path: Path, case: str) -> None:
     broker, before = broker_with_segments(tmp_path)

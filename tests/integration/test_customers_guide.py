@@ -81,6 +81,7 @@ def company(tmp_path):
         company.broker.kill()
 
 
+@pytest.mark.weekly
 def test_the_guide_works_from_the_first_rule_to_the_restore(company):
     company.configure(CONFIGURATION)
     company.follow("Write the rules")

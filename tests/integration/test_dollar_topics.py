@@ -8,6 +8,7 @@ from tests.harness import http
 from tests.harness.broker_process import BrokerProcess
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("settings", "log"),
     [

@@ -35,6 +35,7 @@ FLOODS: dict[str, Callable[[], bytes]] = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", FLOODS)
 def test_a_flood_from_a_client_that_does_not_read_does_not_affect_others(broker: BrokerProcess, kind: str) -> None:
     with broker.client("steady") as steady:

@@ -50,6 +50,7 @@ def times_limited(broker: BrokerProcess, limit: str) -> float:
     return float(value)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("limits", "size", "seconds"),
     [({"publish_rate": "400/s"}, 1, 1.0), ({"publish_bytes": "400KiB/s"}, 1000, 1.0), ({}, 1, 0.0)],

@@ -211,6 +211,7 @@ def check_users_commands_and_erasures(site):
     assert "flat/7" not in site.centre.run("sudo highway log dump other")
 
 
+@pytest.mark.weekly
 def test_no_reading_is_missing_or_stored_twice_after_an_outage_during_the_backup(site):
     back_up_during_an_outage(site)
     last_offset = work_until_the_disk_fails(site)

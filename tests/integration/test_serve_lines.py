@@ -257,6 +257,7 @@ def test_every_serve_line_has_a_case():
     assert counts == {page: len(cases) for page, cases in CASES.items()}, "give each line a function in CASES"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("page", "number"), [(page, number) for page in CASES for number in range(len(CASES[page]))])
 def test_a_serve_line_starts_the_broker_that_its_page_describes(machine, page, number):
     machine.check(lines_of(page)[number], CASES[page][number](machine))

@@ -13,6 +13,7 @@ from tests.harness.http import ask
 PAGE = (ROOT / "docs" / "tenants.md").read_text("utf-8")
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("mosquitto_sub"), reason="mosquitto_sub is not installed")
 def test_the_guide_works_from_the_first_listener_to_the_resale(tmp_path):

@@ -39,6 +39,7 @@ def test_a_node_connects_with_a_private_authority_and_its_own_certificate(node, 
 USER = "authorization {users: [{user: u, password: p}]}"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("settings", "login", "is_open"),
     [

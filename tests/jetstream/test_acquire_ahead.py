@@ -82,6 +82,7 @@ def test_nothing_is_acquired_ahead_for_a_member_that_never_acknowledges(pair):
     assert worker.done == list(range(WINDOW, 200))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("event", ["stalls", "leaves", "leaves a stalled neighbour"])
 def test_the_unsent_acquisitions_of_a_member_go_to_another_node_in_few_writes(pair, stall, event):
     node, other = pair

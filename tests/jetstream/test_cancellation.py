@@ -26,6 +26,7 @@ async def connect(links, url):
     links.append(await Link.open([url]))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("operation", [ask, ask_nobody, connect])
 def test_a_task_can_be_cancelled_at_any_moment(server, operation):
     links = []

@@ -64,6 +64,7 @@ def test_a_queued_end_precedes_a_quick_return_at_any_node(three, clean):
     expect_finally(three, "pump", *[ONLINE, "disconnect"] * 8)
 
 
+@pytest.mark.sampled
 @clean_or_not
 @pytest.mark.parametrize("returns_to", [OLDEST, OTHER], ids=["oldest", "other"])
 def test_a_client_of_a_killed_node_returns_to_its_session_after_a_crash_event(three, returns_to, clean):

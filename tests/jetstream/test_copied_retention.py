@@ -50,6 +50,7 @@ def test_a_cluster_can_delete_copied_messages_in_steps_of_a_32nd_of_their_age(ne
         assert expired - copy.log("a").log_start_offset <= (HOURS - expired) // 32 + 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("step", [1, 3])
 @pytest.mark.parametrize(("retention", "longest_hours"), [("32d", 96), ("unlimited", HOURS)])
 def test_a_copied_segment_spans_an_eighth_of_the_retention(

@@ -148,6 +148,7 @@ def overtake(cluster, monkeypatch):
     return overtake
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("before", "options", "rows", "trimmed"),
     [

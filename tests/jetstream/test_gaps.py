@@ -115,6 +115,7 @@ def test_a_read_decodes_a_bounded_number_of_records(new_node, monkeypatch):
     assert [offset for offset, *_ in node.records("a")] == list(range(90))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_last", [False, True])
 @pytest.mark.parametrize(
     ("kind", "reason", "copied_reason"),
@@ -163,6 +164,7 @@ def assert_starts_before_gap(node, start, end, reason):
     assert isinstance(node.fetch("a", start), OffsetGapError)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("deleted", [0, 2])
 @pytest.mark.parametrize("later", [0, 1])
 def test_a_gap_before_the_oldest_message_is_part_of_the_log_at_every_node(nodes, deleted, later):

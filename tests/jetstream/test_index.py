@@ -120,6 +120,7 @@ def test_reading_one_topic_reads_few_messages_of_the_log(nodes, reads):
     assert reads(LOG) < 30, "of 200 messages"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("prefix", "filters", "is_indexed"),
     [(b"set", 12, True), (b"set", 64, True), (b"set", 65, False), (b"sensor", 64, False)],

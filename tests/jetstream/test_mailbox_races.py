@@ -56,6 +56,7 @@ def test_a_delivery_at_a_node_that_is_behind_does_not_undo_a_withdrawal(nodes):
         assert payloads_in(node.broker.dispatcher.mailboxes.table) == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("steps", [0, 1, 99])
 def test_a_starting_node_learns_of_the_commands_that_are_added_and_ended_while_it_loads(nodes, steps):
     running, starting = nodes

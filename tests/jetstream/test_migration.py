@@ -351,6 +351,7 @@ def test_deleted_messages_of_an_empty_log_are_still_reported_after_a_migration_a
     assert (notice.topic, json.loads(notice.payload)) == ("$gap/other", {"from": 0, "to": 0, "reason": "retention"})
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("start", [500, 501, 502])
 def test_unused_offsets_before_the_first_message_are_no_loss_after_a_migration_and_back(tmp_path, server, start):
     def opened(directory):

@@ -43,6 +43,7 @@ def send(node, publisher, number):
     node.scheduler.run()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("topic_filter", FILTERS)
 @pytest.mark.parametrize("then", ["returns", "moves", "restarts"])
 @pytest.mark.parametrize("first", [0, 2])

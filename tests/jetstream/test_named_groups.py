@@ -65,6 +65,7 @@ def test_jobs_in_flight_at_a_clean_session_return_after_all_nodes_were_killed(no
     assert nodes.work(worker(other, "pod-2")) == [[*range(6)]]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_ordered", [False, True])
 @pytest.mark.parametrize("published", [0, 2])
 @pytest.mark.parametrize("victim", ["worker", "node"])

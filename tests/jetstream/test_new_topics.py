@@ -124,6 +124,7 @@ def test_a_reload_stores_its_entries_before_a_new_log_can_get_messages(server, t
     assert [name for name, _, _ in steps.mock_calls] == ["stored", "applied"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("topic_filter", ["new/#", "$share/workers/new/#"])
 @pytest.mark.parametrize("is_online", [True, False])
 def test_a_subscriber_misses_nothing_when_its_topic_moves_to_a_log_that_exists(pair, topic_filter, is_online):
@@ -161,6 +162,7 @@ def test_a_subscriber_gets_what_another_node_still_stores_in_the_former_log(pair
     assert client.payloads() == [b"0"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("topic_filter", "then"),
     [

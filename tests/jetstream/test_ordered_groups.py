@@ -63,6 +63,7 @@ def test_a_worker_at_another_node_stands_by_however_long_a_job_takes(nodes):
     assert not group(nodes[1]).is_standing_by
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("end", ["leave", "stop", "kill"])
 def test_another_node_continues_with_the_unfinished_job(nodes, end):
     holder, _, spare = hold_first(nodes)
@@ -158,6 +159,7 @@ def test_jobs_that_the_serving_nodes_workers_may_not_read_go_to_another_node(nod
     assert one_by_one(nodes, worker(other, "trusted")) == [*range(5)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("end", ["finish", "leave", "kill"])
 def test_a_moved_topic_waits_for_its_jobs_at_another_node(nodes, end):
     name = "$share/workers/new/#"

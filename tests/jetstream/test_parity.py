@@ -5,6 +5,8 @@ import json
 import time
 from contextlib import suppress
 
+import pytest
+
 from tests.harness.broker_process import wait_until
 from tests.harness.http import ask
 from tests.harness.publisher import publish_all
@@ -186,6 +188,7 @@ STEPS = [
 ]
 
 
+@pytest.mark.weekly
 def test_a_site_gives_the_same_answers_on_both_engines_throughout_its_life(tmp_path):
     life = Life()
     with (

@@ -159,6 +159,7 @@ def test_after_a_rolling_restart_any_node_hands_over_the_backlog(new_cluster, we
     assert not problems(other)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("first", ["owner", "other"])
 def test_a_sink_that_is_renamed_by_a_rolling_restart_repeats_nothing(new_cluster, web, first):
     section = to_web(web)
@@ -176,6 +177,7 @@ def test_a_sink_that_is_renamed_by_a_rolling_restart_repeats_nothing(new_cluster
     assert in_web(web) == [0, 1, 2]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("way", ["reload", "start"])
 @pytest.mark.parametrize("first", ["owner", "other"])
 def test_a_sink_that_keeps_up_is_removed_without_a_flag(new_cluster, web, way, first):

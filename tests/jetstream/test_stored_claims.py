@@ -36,6 +36,7 @@ def test_the_largest_claims_of_many_users_fit_into_the_servers_messages(new_node
     assert [user["name"] for user in owners] == [names[0], names[-1]]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_taken_over", [False, True])
 def test_a_frozen_node_sends_the_former_owner_nothing_that_follows_a_sale(new_node, tmp_path, is_taken_over):
     one, two = (new_node(auth=auth_in(tmp_path), topics=[ENTRY]).start() for _ in range(2))

@@ -90,6 +90,7 @@ def keys_with_times_near(directory, time_ms):
     return found
 
 
+@pytest.mark.weekly
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("clock_error_s", "moves"),

@@ -19,6 +19,7 @@ def assert_read_as(text, pattern, expected):
     assert to_time_ms(text, pattern) == expected.timestamp() * 1000, text
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("separator", " ,;\tT_-/.:")
 @pytest.mark.parametrize("codes", ["%H%M", "%H%M%S"])
@@ -71,6 +72,7 @@ def offsets_in_hours(name):
     return {month.utcoffset() / timedelta(hours=1) for month in months}
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["Europe", "Europe/Atlantis", "__init__/a", "a/" * 2000 + "a"], ids=lambda name: name[:15]

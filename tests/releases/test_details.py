@@ -10,6 +10,7 @@ from tests.releases.recorded import RELEASES
 from tests.releases.stored import Receivers
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("archive", sorted(RELEASES.glob("*/details/*.tar.xz")), ids=name_of)
 def test_sessions_bans_devices_and_waiting_messages_of_a_release_open_whole(archive, tmp_path):
     with opened(archive, tmp_path) as nats:

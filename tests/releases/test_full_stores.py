@@ -51,6 +51,7 @@ def received(broker, name, count):
         return [message.payload for message in sleeper.messages(count)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("stop", ["stop", "kill"])
 @pytest.mark.parametrize(("limit", "size"), [("64KiB", 1700), ("1MiB", 27_000)])
 def test_a_log_at_five_times_its_limit_keeps_every_message(tmp_path, release, stop, limit, size):
@@ -67,6 +68,7 @@ def test_a_log_at_five_times_its_limit_keeps_every_message(tmp_path, release, st
         assert received(broker, "archive", 200) == payloads
 
 
+@pytest.mark.weekly
 def test_a_full_store_of_copies_survives_the_upgrade_and_the_rollback(tmp_path, release, last_release):
     topics = [{"topic": "plant/#", "log": "plant", "retention_bytes": "1MiB", "segment_bytes": "128KiB"}]
     broker = BrokerProcess(tmp_path, topics=topics, storage=QUICK)

@@ -45,6 +45,7 @@ def identity_of(broker):
     return asyncio.run(read())
 
 
+@pytest.mark.weekly
 def test_a_copy_by_0_12_0_never_takes_up_an_earlier_identity(new_site, released, tmp_path):
     def run_0_12_0(*words):
         subprocess.run([*released("0.12.0"), *words], check=True, capture_output=True)

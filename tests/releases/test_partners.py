@@ -18,6 +18,7 @@ def database():
         yield database
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("archive", ARCHIVES, ids=name_of)
 def test_bookmarks_commands_alarms_and_moved_topics_of_a_release_open_whole(archive, tmp_path):
     with opened(archive, tmp_path) as nats:

@@ -40,6 +40,7 @@ def expected(name, *numbers):
     return [(topic.format(number), number) for number in numbers for topic in SESSIONS[name][2]]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("end", ["stop", "kill"])
 def test_a_plain_replay_keeps_its_position_through_an_upgrade(tmp_path, released, end):
     broker = BrokerProcess(tmp_path)

@@ -77,6 +77,7 @@ def after_parallel_jobs(worker, share):
     worker.finish(reversed(running))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("has_colleague", [False, True], ids=["alone", "beside a quick member"])
 @pytest.mark.parametrize("work", [in_batches, on_a_timer, after_parallel_jobs])
 def test_a_worker_finishes_its_share_of_the_jobs(broker, work, has_colleague):

@@ -79,6 +79,7 @@ def a_plugin_that_ends_the_program(broker: Guarded) -> None:
     broker.edit(plugins={"tests.harness.plugins.Exits": {"when": "options"}})
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "fault",
     [unreadable, broken, gone, wrong_rule, no_plugin, a_plugin_that_cant_start, a_plugin_that_ends_the_program],

@@ -70,6 +70,7 @@ def problems(broker):
     return " ".join(one["text"] for one in request(broker.data / "admin.sock", "/api/v1/status").json()["attention"])
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("title", SERVICES)
 def test_a_recipe_works_with_a_service_for_that_broker(start, service, title):

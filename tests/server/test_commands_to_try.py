@@ -34,6 +34,7 @@ def suggested(broker):
     return lines[0].split(f"-p {broker.port} ")[1].split(" -m ")[0] if lines else None
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("case", CASES)
 def test_the_commands_suit_logins_rules_and_topic_entries(case, tmp_path):
     settings, expected = CASES[case]

@@ -420,6 +420,7 @@ CLIENT_LOADS = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("load", CLIENT_LOADS)
 def test_clients_leave_no_cycles(site, load):
     load(site)
@@ -427,6 +428,7 @@ def test_clients_leave_no_cycles(site, load):
     assert not cycles, " ".join(cycles)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("load", [http_requests, reset_http_requests, reloads, plugins, bridges, sinks])
 def test_operations_leave_only_cycles_of_libraries(site, load):
     load(site)

@@ -84,6 +84,7 @@ def test_a_login_that_overlaps_the_reload_is_checked_against_the_new_hash():
     assert Client.identity.kept_password.is_replaced
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("end", ["now", "deadline", "first use"])
 def test_a_stored_users_connection_ends_with_its_secret(broker, end):
     with broker.client("old", **secret(broker, "POST users", "pump")) as old:

@@ -59,6 +59,7 @@ def test_a_correct_password_is_accepted(broker: BrokerProcess) -> None:
             client.ping()
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("username", "password", "code"),

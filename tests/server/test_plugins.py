@@ -298,6 +298,7 @@ def test_failing_events_are_logged_and_refuse_no_login(
     assert asyncio.run(log_in()) is Outcome.YES
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("plugin", "options", "why"),
     [

@@ -207,6 +207,7 @@ def test_a_table_that_does_not_fit_is_explained(
     assert expected in sink.wait_for(lambda status: status["error"])["error"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("count", [1, 5])
 @pytest.mark.parametrize(
     ("change", "undo", "expected"),

@@ -69,6 +69,7 @@ def fail(database, settings):
     return fail
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("sqlstate", "expected"),
     [

@@ -93,6 +93,7 @@ def written(database):
     return [value for (value,) in database.query("SELECT v::text FROM readings ORDER BY id")]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("statements", "bad", "words"), RULES.values(), ids=RULES)
 def test_one_write_finds_all_bad_messages_and_stores_nothing(database, statements, bad, words):
     create(database, statements)
@@ -146,6 +147,7 @@ def statement_trigger(event, table="readings"):
     return f"{REFRESH}; CREATE TRIGGER refresh {event} ON {table} FOR EACH STATEMENT EXECUTE FUNCTION refresh()"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("statements", "options"),
     [
@@ -255,6 +257,7 @@ def test_a_user_without_plpgsql_bisects(database, tmp_path):
     assert (written(database), dead_letters) == (["0", "1"], 2)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("drops_rule", [False, True])
 def test_a_kill_at_any_step_neither_loses_nor_repeats_a_message(database, tmp_path, drops_rule):
     values = ["0", "bad 1", "2", "bad 3"]

@@ -7,6 +7,7 @@ from tests.harness.broker_process import free_port
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("kind", "url", "settings"),
     [

@@ -197,6 +197,7 @@ def used():
     return source
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("change", ["checkpoint", "roll", "rewrite", "compact", "retain", "recycle", "lose_snapshot"])
 def test_a_change_at_any_moment_of_a_backup_loses_no_messages(used, change):

@@ -429,6 +429,7 @@ def test_a_crash_at_any_operation_keeps_the_newest_records_and_restores_no_delet
     assert max(sizes) == len(sent)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".log", ".idx"])
 def test_a_damaged_byte_of_a_compacted_segment_never_yields_a_wrong_record(suffix):

@@ -42,6 +42,7 @@ def test_a_crash_at_any_operation_keeps_every_promise(seed):
     assert count > STATES // len(SEEDS) // 2, "too few crashes were tested"
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_crash_keeps_every_promise_if_writes_overlap_syncs(seed):

@@ -58,6 +58,7 @@ def unpacked(version, tmp_path):
     return StorageHarness(FileSystem(), directory=tmp_path / DIRECTORY.name)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("version", range(1, DATA_FORMAT + 1))
 def test_a_directory_of_each_format_version_is_read_and_used(version, tmp_path):

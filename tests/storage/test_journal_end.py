@@ -50,6 +50,7 @@ def test_on_corruption_refuse_notices_damage_to_the_last_frame():
         harness.reopen()
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("end", [StorageHarness.kill, StorageHarness.power_cut])
 @pytest.mark.parametrize("frames", [1, 4])

@@ -157,6 +157,7 @@ def test_a_crash_keeps_every_promise_with_many_logs(syncs, request):
     assert count > crash_workload.STATES // 8
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("syncs", ["always_shared", "always_crowded"])
 def test_every_failed_disk_operation_keeps_every_promise_with_many_logs(syncs, request):
     request.getfixturevalue(syncs)

@@ -247,6 +247,7 @@ def test_a_segment_shorter_than_its_durable_length_is_reported_with_the_lost_off
     assert base >= 24
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("damage", ["empty", "zeros", "zero tail", "gone"])
 @pytest.mark.parametrize("which", ["last segment", "index", "snapshot", "journal", "one checkpoint"])

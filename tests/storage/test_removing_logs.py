@@ -91,6 +91,7 @@ def test_removals_during_a_checkpoint_wait_for_the_next_regular_one():
     assert directories(harness) == ["own%2Fy"]
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("keeps_journal", [False, True])
 @pytest.mark.parametrize("returns", [False, True])

@@ -139,6 +139,7 @@ def test_a_system_that_cannot_tell_leaves_doubt():
     assert doubts(harness) == [True]
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("event", ["nothing", "moved copy", "copy in place", "reboot", "new mount"])
 def test_on_a_real_disk_only_the_same_files_in_the_same_mount_leave_no_doubt(tmp_path, monkeypatch, event):

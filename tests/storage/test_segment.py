@@ -395,6 +395,7 @@ def behind_the_tear(kind: str, content: bytes, length: int, rng: random.Random) 
     return b""
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["nothing", "zeros", "random", "stale", "misaligned"])
 def test_bytes_above_the_durable_length_are_ignored_and_overwritten(kind):

@@ -81,6 +81,7 @@ def test_one_start_frees_the_journal_files_that_an_earlier_release_left(disk):
     assert_whole(harness, 12)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("is_full", [False, True])
 def test_a_power_cut_at_any_step_of_the_first_checkpoints_loses_nothing(is_full):

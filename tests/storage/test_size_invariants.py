@@ -241,6 +241,7 @@ EVENTS = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", seeds(25))
 def test_a_size_limit_keeps_its_invariants(seed):
     trial = Trial(seed)

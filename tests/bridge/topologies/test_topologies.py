@@ -23,6 +23,7 @@ def test_each_message_reaches_the_brokers_of_a_named_topology_and_the_traffic_en
     assert not report, report
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", seeds(12))
 def test_each_message_reaches_the_brokers_of_a_random_topology_and_the_traffic_ends(seed):
     report = report_of(*drawn(seed))

@@ -73,6 +73,7 @@ def received(directory, seed):
     return found
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(10))
 def test_everybody_gets_the_same_messages_as_without_an_audience(tmp_path, monkeypatch, seed):

@@ -26,6 +26,7 @@ def publish(harness: BrokerHarness, topic: str, numbers: Sequence[int]) -> None:
     harness.settle()
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("version", [4, 5])
 @pytest.mark.parametrize("qos", [0, 1])

@@ -69,6 +69,7 @@ def replayed(harness, monkeypatch, filters, *, version=4, qos=1, shared):
     return drain(harness, peer)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("version", [4, 5])
 @pytest.mark.parametrize("granted", [0, 1, 2])

@@ -34,6 +34,7 @@ def notices(messages):
     return topics, sum(name == "gap" for message in messages for name, _ in message.all("user_property"))
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("durability", "stop", "may_be_lost"),

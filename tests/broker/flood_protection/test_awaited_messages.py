@@ -30,6 +30,7 @@ def copies(harness):
     return len(list(harness.storage.meta.items(b"k/")))
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("topic_filter", ["door/#", "$share/g/door/lock"])
 @pytest.mark.parametrize("after", STOPS)
@@ -457,6 +458,7 @@ def test_a_group_is_told_of_an_unacknowledged_command_without_a_copy_after_a_cra
     assert wake(harness) == ([], True)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("stop", STOPS)
 @pytest.mark.parametrize("is_kept_before_the_move", [True, False])
@@ -509,6 +511,7 @@ def collect(harness, name):
     return result
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("stop", STOPS)
 @pytest.mark.parametrize(("bound", "value"), [("MAX_WAITING", 2), ("MAX_WAITING_BYTES", 400)])
@@ -540,6 +543,7 @@ def test_what_a_dead_sensor_loses_is_not_reported_to_a_living_one(harness, monke
     assert wake(harness, "dead") == ([b"1", b"3"], True)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("stop", STOPS)
 @pytest.mark.parametrize("topic_filter", ["lamp", "$share/g/lamp"])

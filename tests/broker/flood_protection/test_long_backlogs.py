@@ -36,6 +36,7 @@ def numbered(count, first=0):
     return [b"%d" % number for number in range(first, first + count)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("stop", STOPS)
 @pytest.mark.parametrize("topic_filter", ["door/#", "$share/g/door/#"])
 @pytest.mark.parametrize("count", [LIMIT, LIMIT + 1, 3 * LIMIT])
@@ -92,6 +93,7 @@ def test_qos_0_jobs_of_a_stalled_named_group_displace_no_message_of_a_session(ha
     assert work(worker(harness, group="$share/g/door/#")) == list(map(int, kept))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("stop", STOPS)
 @pytest.mark.parametrize("topic_filter", ["door/#", "$share/g/door/#"])
 @pytest.mark.parametrize("count", [LIMIT - 1, 3 * LIMIT], ids=["listed", "searched"])
@@ -229,6 +231,7 @@ def test_only_the_loss_is_reported_and_not_the_other_topics_between_the_copies(h
     assert [key for key, _ in harness.storage.meta.items(b"K/")] == [b"K/other"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("stop", STOPS)
 @pytest.mark.parametrize("is_update_first", [True, False])
 def test_long_backlogs_give_way_to_an_update_that_fits(harness, monkeypatch, stop, is_update_first):
@@ -267,6 +270,7 @@ def test_a_backlog_that_grows_long_over_several_runs_gives_way_too(harness, monk
     assert wake(harness) == (update, False)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("stop", STOPS)
 @pytest.mark.parametrize("is_archive_first", [True, False])
 def test_a_long_backlog_within_its_share_outlasts_a_large_rollout(harness, monkeypatch, stop, is_archive_first):

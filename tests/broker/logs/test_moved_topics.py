@@ -182,6 +182,7 @@ def test_a_group_that_holds_too_many_messages_waits_and_loses_none(harness, monk
     assert received(peer) == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("stop", ["restart", "kill"])
 def test_a_message_keeps_its_delay_when_the_delay_is_removed(harness, stop):
@@ -265,6 +266,7 @@ def deny_only(harness, topic):
     change(harness, (denial, *RIGHT))
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @with_each_stop
 @pytest.mark.parametrize("is_delayed", [False, True])

@@ -78,6 +78,7 @@ def numbers(messages: list[packets.Message]) -> list[int]:
     return [int(message.payload.split()[0]) for message in messages]
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("start", ["earliest", "0", "-2"])
 def test_a_replay_of_one_topic_reads_only_its_frames(harness: BrokerHarness, reads: Counter, start: str) -> None:

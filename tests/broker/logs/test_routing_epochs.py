@@ -25,6 +25,7 @@ def use(harness, *entries):
     harness.advance(1)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @with_each_reader
 @with_each_stop

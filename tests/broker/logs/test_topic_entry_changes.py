@@ -113,6 +113,7 @@ class Subscriber:
         return self.got
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(16))
 def test_every_topic_stays_complete_and_in_order_after_any_changes(tmp_path: Path, seed: int) -> None:

@@ -27,21 +27,25 @@ def check(process, kind, seed):
         pytest.fail(report, pytrace=False)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", seeds(90))
 def test_every_message_is_delivered_or_reported_as_missed(process, seed):
     check(process, "simulation", seed)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", seeds(400))
 def test_a_site_keeps_the_promises_of_the_manual(process, seed):
     check(process, "site", seed)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", seeds(60))
 def test_an_untuned_site_loses_no_job_command_or_reading(process, seed):
     check(process, "untuned", seed)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", seeds(30))
 def test_an_untuned_cluster_loses_none_either(process, seed):
     if report := process.submit(campaign.failure_of, "untuned-cluster", seed, shortens=False).result():

@@ -186,6 +186,7 @@ def records_of(harness, log):
     return records
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", seeds(60))
 def test_a_returning_session_gets_what_the_rule_predicts(tmp_path, seed):
     history = History(tmp_path, seed)

@@ -31,6 +31,7 @@ def waiting(harness):
     return lag.messages, lag.is_upper_bound
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("stop", ["settle", "restart", "kill"])
 @pytest.mark.parametrize("per_topic", [{}, {"log": 10}])

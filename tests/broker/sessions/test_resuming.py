@@ -40,6 +40,7 @@ def harness(tmp_path):
 # Order.
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @with_each_stop
 @pytest.mark.parametrize("filters", [["#"], ["dev/cmd", "dev/set", "own/1"]], ids=["wildcard", "exact"])
@@ -200,6 +201,7 @@ def test_an_open_qos_2_exchange_is_completed_if_its_message_cannot_be_resent(har
 # Notices.
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @with_each_stop
 @pytest.mark.parametrize("version", [4, 5])
@@ -225,6 +227,7 @@ def test_a_gap_notice_comes_until_it_is_acknowledged(harness, stop, version, top
     assert (numbers(got), gaps(got)) == ([2], set())
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @with_each_stop
 @pytest.mark.parametrize("topic_filter", ["own/1", "own/+", "$share/g/own/+"])
@@ -377,6 +380,7 @@ def test_a_reply_that_is_larger_than_the_client_accepts_is_refused(harness, requ
     assert code >= 0x80
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("setup", [{"cache_bytes": 0}, {"ticks": True}, {"cache_bytes": 0, "ticks": True}], ids=str)
 @pytest.mark.parametrize("stop", ["restart", "crash"])

@@ -90,6 +90,7 @@ def test_a_port_that_is_taken_after_the_check_is_replaced(monkeypatch):
             assert not broker.http_url.endswith(f":{taken}")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("number", "after"), [(signal.SIGINT, "Starting"), (signal.SIGINT, READY), (signal.SIGHUP, READY)]
 )

@@ -124,6 +124,7 @@ def test_erased_jobs_no_longer_wait(admin, broker):
         assert (client.message().topic, client.waiting_messages()) == ("jobs/ben", [])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("has_old_worker", [False, True])
 @pytest.mark.parametrize("how", ["reload", "start"])
 def test_the_advice_after_a_changed_filter_brings_the_jobs_of_all_logs_back(admin, broker, how, has_old_worker):

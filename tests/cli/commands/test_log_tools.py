@@ -243,6 +243,7 @@ def test_dump_prints_every_record_in_order(make, highway, tmp_path):
     assert time.endswith("Z")
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "expected"),

@@ -125,6 +125,7 @@ def test_a_folder_that_has_moved_back_from_its_disk_is_forgotten(data, mount_poi
     assert read_last_run(data).mounts == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("pattern", PARTS)
 @pytest.mark.parametrize("leads_nowhere", [False, True])
 def test_the_advice_for_a_dead_disk_ends_the_refusal(highway, data, pattern, leads_nowhere):

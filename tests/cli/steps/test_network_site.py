@@ -45,6 +45,7 @@ def _any_umask(request):
     os.umask(earlier)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("options", [[], ["--https"]])
 def test_the_printed_commands_lead_to_a_tls_publish_and_its_chart(options, tmp_path):
     follow_printed_steps(tmp_path / "anna's site", options=options)

@@ -193,6 +193,7 @@ def test_credentials_of_servers_are_used_but_not_shown():
     assert "sesame" not in str(shown_tree(settings))
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("as_topics", [False, True])
 @pytest.mark.parametrize(

@@ -474,6 +474,7 @@ def test_the_broker_refuses_records_that_its_readers_could_not_read(broker, topi
         ask(broker.data, "POST", "imports", body=[[topic, base64.b64encode(payload).decode()]], log="rooms")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("suffix", ["parquet", "csv", "jsonl"])
 @pytest.mark.slow
 def test_an_export_gives_an_empty_broker_the_same_charts_and_texts(tmp_path, monkeypatch, suffix):

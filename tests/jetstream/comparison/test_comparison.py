@@ -22,6 +22,7 @@ def live(history, comparison):
     comparison.compare()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", seeds(6))
 def test_a_cluster_answers_like_a_single_broker(tmp_path, seed):
     def read_beyond_the_backup():

@@ -58,6 +58,7 @@ def is_in_force(site, entry, storage):
     return left_after(site, 1) < COUNT
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("key", EDITS)
 @pytest.mark.parametrize("how", ["reload", "restart"])
 def test_a_limit_is_refused_then_held_and_applies_with_consent(full, key, how):

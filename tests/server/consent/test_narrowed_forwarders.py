@@ -189,6 +189,7 @@ def test_a_part_of_the_edit_can_be_taken_back(behind, web):
     assert (in_web(web), problems(behind)) == ([0, 1, 4, 2, 3], [])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize(
     "rules",

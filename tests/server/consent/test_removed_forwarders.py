@@ -112,6 +112,7 @@ def test_a_message_in_flight_needs_a_flag_only_if_a_successor_appears(new_site, 
         apply_quietly(site, "reload", sinks={"unrelated": to_web(web, topics=["out/#"])})
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("other_keys", [{}, {"timeout": "2m"}])
 def test_a_sink_without_a_backlog_is_renamed_only_with_a_flag(new_site, web, way, other_keys):

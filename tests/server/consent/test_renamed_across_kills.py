@@ -39,6 +39,7 @@ def rename_until_killed(site):
     assert site.wait() < 0
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("last_write", WRITES)
 def test_the_next_start_completes_a_rename(new_site, database, last_write):
     section = to_table(database)
@@ -89,6 +90,7 @@ def test_the_next_start_completes_a_hand_over_to_a_name_that_runs_already(new_si
     assert in_table(database) == [0, 1, 2, 3]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_killed_first", [False, True])
 def test_rows_whose_position_was_never_stored_are_not_written_again(new_site, database, is_killed_first):
     section = to_table(database)

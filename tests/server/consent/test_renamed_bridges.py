@@ -79,6 +79,7 @@ def test_a_successor_that_excludes_a_topic_is_narrower(new_site, centre):
     assert "new lacks some of its topics" in refusal(site, *RENAME[1:])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("way", "reloads_first"), [("reload", False), ("start", False), ("start", True)])
 def test_commands_arrive_once_the_successor_has_the_client_id(new_site, centre, way, reloads_first):
     section = bridge(centre.port, FETCH)

@@ -82,6 +82,7 @@ def _in_notifications(web):
 KINDS = ["http", "postgresql", "influxdb", "kafka", "unpack", "notify"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("target", KINDS, indirect=True)
 def test_a_reload_hands_over_the_backlog_and_the_pause(new_site, target):
     section, numbers = target
@@ -97,6 +98,7 @@ def test_a_reload_hands_over_the_backlog_and_the_pause(new_site, target):
     assert numbers(site) == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("target", KINDS, indirect=True)
 def test_after_a_start_the_advised_command_brings_the_backlog(new_site, target):
     section, numbers = target
@@ -186,6 +188,7 @@ def test_renaming_back_and_adding_the_old_name_again_write_nothing_twice(new_sit
     assert in_table(database, "others") == [5, 6, 7]  # from where the old name has stopped
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("start", ["earliest", "latest"])
 @pytest.mark.parametrize("lagging", ["a", "b"])
 def test_two_names_become_one_and_both_backlogs_arrive(new_site, web, start, lagging):

@@ -62,6 +62,7 @@ def test_a_lower_total_deletes_what_it_announces(broker):
     assert int(deleted) < 100
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("free_bytes", [0, 2**30])
 @pytest.mark.parametrize("key", ["retention_bytes", "max_bytes"])
 def test_each_preview_warns_if_a_full_disk_costs_a_whole_segment(broker, monkeypatch, caplog, key, free_bytes):

@@ -25,6 +25,7 @@ def start(site, entry):
     site.publish("room/1", [1, 2, 3])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("how", ["reload", "restart"])
 @pytest.mark.parametrize("keys", [{}, {"per_topic": True}], ids=["one log", "per_topic"])
 def test_the_messages_of_a_renamed_log_expire_in_time(site, how, keys):

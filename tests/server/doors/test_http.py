@@ -45,6 +45,7 @@ def admit(site, caller):
         site.restart()  # no reload opens the port, or removes the main token
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("site", "how", "revocation", "name"), list(cases()), indirect=["site"])
 def test_a_revocation_closes_every_door(site, how, revocation, name, request):
     caller = Caller(site, name)

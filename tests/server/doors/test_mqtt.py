@@ -9,6 +9,7 @@ from tests.server.doors.trial import try_doors
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("site", "how", "pairs"), rounds_of({*LOGINS, StoredUserWithClaim}), indirect=["site"])
 def test_a_revocation_closes_every_door(site, how, pairs, accounts, request):
     try_doors(site, how, pairs, accounts, request)

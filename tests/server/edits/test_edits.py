@@ -15,6 +15,7 @@ TESTS = Path(__file__).parents[2]
 MAX_EDITS = 40
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(8))
 def test_a_reloaded_broker_behaves_like_a_fresh_one(seed):

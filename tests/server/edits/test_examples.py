@@ -369,6 +369,7 @@ FORWARDERS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("section", FORWARDERS)
 @on_a_loop
 async def test_an_edited_bridge_or_sink_starts_again_with_the_new_section(site, section):

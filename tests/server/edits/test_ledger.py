@@ -12,6 +12,7 @@ pytestmark = pytest.mark.slow
 WORKERS = "$share/workers1/jobs/print/+"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", seeds(12))
 def test_nothing_is_lost_without_consent(seed):
     report = runs.failure_of(seed)
@@ -25,6 +26,7 @@ def run():
         yield run
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("command", "rule"),
     [

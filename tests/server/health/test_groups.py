@@ -75,6 +75,7 @@ def test_a_moving_topic_is_reported_only_if_it_holds_the_group_at_its_limit(
     assert ["jobs/pump" in text and "skip" not in text for text in texts] == [True] * is_reported
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("clean", [True, False])
 @pytest.mark.parametrize(("qos", "is_dropped"), [(1, False), (1, True), (2, False)])

@@ -20,6 +20,7 @@ def losses(site):
     return [one.text.partition(",")[0] for one in site.found(ProblemKind.FORWARDER_LOSS)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "kind",
     [ProblemKind.FORWARDER_LOSS, ProblemKind.ALARM_CHECK_LOSS, ProblemKind.HISTORY_LOSS, ProblemKind.HISTORY_CUT],

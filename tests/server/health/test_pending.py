@@ -40,6 +40,7 @@ def run(harness, *periods):
     return phone
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("found", "unnoticed_s", "lasts_s", "delay_s"),

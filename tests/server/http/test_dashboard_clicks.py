@@ -183,6 +183,7 @@ def test_neither_a_double_click_nor_a_new_publisher_makes_a_sensors_page_ban_ano
     assert changes == [AIMED, OTHER]
 
 
+@pytest.mark.sampled
 @pytest.mark.usefixtures("agreeing")
 @pytest.mark.parametrize("address", ["alarms", "sensors", "clients", "clients?tab=refusals", "forwarding?sort=backlog"])
 def test_a_click_keeps_the_widths_of_the_columns(address, broker, tab, visit):
@@ -197,6 +198,7 @@ def test_a_click_keeps_the_widths_of_the_columns(address, broker, tab, visit):
     assert after == pytest.approx(before, abs=1)
 
 
+@pytest.mark.sampled
 @pytest.mark.usefixtures("agreeing")
 @pytest.mark.parametrize("width", [390, 1366])
 @pytest.mark.parametrize("address", ["alarms", "sensors"])

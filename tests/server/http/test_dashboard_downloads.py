@@ -97,6 +97,7 @@ def drag(page):
     plot.drag_to(plot, source_position={"x": 0.2 * width, "y": 50}, target_position={"x": 0.4 * width, "y": 50})
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("action", "first_row"),
     [
@@ -159,6 +160,7 @@ def test_the_field_stays_when_a_topic_is_typed(berlin, chooses):
     expect(berlin.locator(".legend .total")).to_have_text(["41", "48"])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("topic", VALUES)
 def test_both_downloads_have_the_published_values(get, chicago, topic):
     wait_until(lambda: not get("/api/v1/series?topic=old/relay&from=-1").json()["series"])
@@ -176,6 +178,7 @@ def test_a_table_keeps_booleans_and_last_numbers_as_numbers(berlin):
     assert [row[4] for row in download_rows(berlin, "Download CSV")[1:]] == ["1", "0", "21.5", "unavailable"]
 
 
+@pytest.mark.weekly
 def test_a_week_of_readings_every_two_seconds_has_every_row(broker, berlin):
     count, batch = 7 * DAY // 2, 1800
     firsts = range(count - batch, -1, -batch)  # the newest first, as after a backfill

@@ -64,6 +64,7 @@ def page(tab, proxy):
     assert not faults
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("address", "age"),
     [
@@ -195,6 +196,7 @@ def test_the_page_reconnects_after_a_proxy_has_answered_404(page):
     expect(page.locator("#health")).to_have_text("taking messages")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("pace", "durations", "pauses"),
     [

@@ -68,6 +68,7 @@ def test_a_tile_breaks_no_number(show, width):
     assert page.evaluate(PAGE_WIDTH) <= width
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("width", [1280, 1100, 390])
 def test_no_tile_of_the_overview_is_cut_off(broker, show, width):
     with broker.client("sensor") as sensor:

@@ -92,6 +92,7 @@ def test_the_header_counts_offline_gateways_that_have_no_alarm(show):
     expect(page.locator("#status")).to_have_text("1 gateway, 1 offline")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("address", "search", "cells", "found"),
     [

@@ -275,6 +275,7 @@ return waited;
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("cost_ms", "idle_ms", "fails"), [(30, 0, False), (500, 86_400_000, False), (500, 0, True)])
 def test_after_its_credit_a_tab_waits_for_a_twentieth_of_the_time(broker, show, cost_ms, idle_ms, fails):
     first, *later = run_js(show, "trend-budget", SPEND, {"costMs": cost_ms, "idleMs": idle_ms, "fails": fails})

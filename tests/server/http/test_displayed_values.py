@@ -44,6 +44,7 @@ def test_the_device_list_names_a_gateways_problem(broker):
     assert re.search(r"site7/\$SYS/health +read-only for", highway("devices", "--data-dir", broker.data).out.decode())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("topic", SHOWN)
 def test_each_page_rounds_a_temperature_but_not_to_its_threshold(broker, show, topic):
     temp, text = SHOWN[topic]

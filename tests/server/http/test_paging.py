@@ -123,6 +123,7 @@ def of_site(rows):
     return [row for row in rows if not row[0].startswith("$SYS/") or "/connection/" in row[0]]
 
 
+@pytest.mark.sampled
 @each_route()
 def test_each_node_has_the_same_rows(plant, route):
     first, *others = plant.nodes
@@ -131,6 +132,7 @@ def test_each_node_has_the_same_rows(plant, route):
         wait_until(lambda node=node: of_site(rows_of(route, node)) == of_site(rows_of(route, first)))
 
 
+@pytest.mark.sampled
 @each_route()
 def test_the_joined_pages_equal_one_large_page(plant, route):
     node = plant.nodes[-1]
@@ -140,6 +142,7 @@ def test_the_joined_pages_equal_one_large_page(plant, route):
         assert rows_of(route, node, len(whole) // PAGES + 1, **order) == whole, order
 
 
+@pytest.mark.sampled
 @each_route("search")
 def test_a_search_ignores_the_case_of_all_letters(plant, route):
     node = plant.nodes[-1]
@@ -150,6 +153,7 @@ def test_a_search_ignores_the_case_of_all_letters(plant, route):
         assert all("Ölkessel-Кухня-1" in row[0] for row in found)
 
 
+@pytest.mark.sampled
 @each_route()
 def test_messages_between_two_pages_lose_no_row(plant, route):
     node, names = plant.nodes[0], itertools.cycle([NAMES[-1], NAMES[0]])

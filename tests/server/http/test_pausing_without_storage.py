@@ -22,6 +22,7 @@ pytestmark = pytest.mark.slow
 WARNING = "warning: the change is in effect, but a restart may undo it until it is stored: "
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("verbs", [["pause"], ["resume"], ["pause", "resume"], ["resume", "pause"]])
 def test_the_last_command_on_a_full_disk_is_stored_when_there_is_space(tmp_path, monkeypatch, verbs):
     monkeypatch.setattr("highway.storage.maintenance.full_disk._PROBE_S", 0.05)

@@ -64,6 +64,7 @@ BODIES = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", BODIES)
 @pytest.mark.parametrize(
     ("path", "token", "status"),
@@ -91,6 +92,7 @@ def test_the_sender_of_a_body_that_cannot_be_decompressed_gets_the_answer(site, 
     assert_clean_log(site)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("path", [PUBLISH, "/api/v1/users"])
 @pytest.mark.parametrize("token", [ADMIN, "wrong"])
 def test_a_sender_that_leaves_during_its_upload_causes_no_traceback(site, path, token):

@@ -140,6 +140,7 @@ def test_a_state_holds_until_the_next_change_and_from_before_the_range(broker, s
         expect(page.locator("#plot .tip")).to_contain_text(f" {text}")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("query", "days"), [("from=7d&field=mode", 7), ("from=7d&field=rssi", 7), ("field=mode", 9)])
 def test_a_held_value_has_a_gap_while_its_device_is_offline(broker, show, query, days):
     page = show(f"#/log/pump/pump%2F3?{query}")

@@ -192,6 +192,7 @@ def test_a_reload_refuses_a_file_that_gets_the_name_of_a_stored_user(tmp_path):
         assert codes(broker, stored, of_file) == [0, 4]
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(("how", "old_until"), [("reload", None), ("restart", None), ("restart", "1h")])
 def test_a_secret_that_a_file_has_hidden_stays_locked_until_a_rotation(tmp_path, how, old_until):

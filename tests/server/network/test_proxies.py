@@ -187,6 +187,7 @@ def test_only_a_listed_peer_may_send_a_header_and_it_must(broker, header):
     broker.wait_for_line("not in listeners.one.proxy.trusted")
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("header", VALID, ids=range(len(VALID)))
 def test_a_header_is_read_in_any_two_parts_and_what_follows_is_kept(broker, header):

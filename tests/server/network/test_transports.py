@@ -85,6 +85,7 @@ def test_a_session_moves_from_one_kind_of_listener_to_another(
     client.unsubscribe(f"moves/{kind}")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_subscriber_that_does_not_read_gets_everything_later(dial: Callable[..., RawClient], kind: str) -> None:
     """More than sockets and write buffers hold, so that it has to come from the log."""
@@ -172,6 +173,7 @@ def test_malformed_data_closes_the_connection_and_publishes_the_will(dial: Calla
     assert watcher.message().payload == b"fault"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", KINDS)
 def test_keep_alive_and_clean_end(dial: Callable[..., RawClient], kind: str) -> None:
     client = dial(kind)

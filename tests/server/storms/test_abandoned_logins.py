@@ -47,6 +47,7 @@ def delay_next_login(request, site):
     return start
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 def test_a_lone_connect_that_waits_and_is_closed_has_no_will_and_takes_nothing_over(site, delay_next_login):
     earlier = delay_next_login(0.7)
@@ -56,6 +57,7 @@ def test_a_lone_connect_that_waits_and_is_closed_has_no_will_and_takes_nothing_o
     assert (site.metric("logins_abandoned_total"), site.metric("logins_waiting")) == (1, 0)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 def test_a_device_that_gives_up_during_the_wait_has_no_will(site, delay_next_login):
     earlier = delay_next_login(3)
@@ -66,6 +68,7 @@ def test_a_device_that_gives_up_during_the_wait_has_no_will(site, delay_next_log
     assert (site.stored(), earlier.is_closed_by_broker) == ([], False)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 def test_a_quicker_login_is_answered_after_a_half_close(site, delay_next_login):
     delay_next_login(0.4)
@@ -74,6 +77,7 @@ def test_a_quicker_login_is_answered_after_a_half_close(site, delay_next_login):
     assert (attempt.code, site.stored(), site.metric("logins_abandoned_total")) == (0, [b"offline"], 0)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 def test_a_connection_that_is_accepted_after_a_wait_keeps_its_will(site, delay_next_login):
     earlier = delay_next_login(2)
@@ -87,6 +91,7 @@ def test_a_connection_that_is_accepted_after_a_wait_keeps_its_will(site, delay_n
     assert (site.stored(), site.metric("logins_abandoned_total")) == ([b"offline"], 0)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(("close", "is_one_write"), [(Attempt.close, False), (Attempt.close_politely, True)])
 def test_connect_publish_and_close_store_the_message(site, delay_next_login, close, is_one_write):

@@ -27,6 +27,7 @@ PUBLISH = 0x30
 both_ways_to_give_up = pytest.mark.parametrize("vanishes", [False, True], ids=["closes", "vanishes"])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("transport", "vanishes"), [("tls", False), ("tls", True), ("wss", False)])
 def test_a_fleet_gets_through_slow_tls_handshakes(site, transport, vanishes):
     site.start(transport)
@@ -53,6 +54,7 @@ def test_a_fleet_that_exceeds_max_connections_gets_in(site, vanishes):
     assert site.metric("limited_total")["max_connections"]
 
 
+@pytest.mark.sampled
 @both_ways_to_give_up
 @pytest.mark.parametrize("transport", ["tcp", "proxied"])
 def test_a_fleet_behind_one_address_gets_in_at_the_connect_rate(site, transport, vanishes):
@@ -61,6 +63,7 @@ def test_a_fleet_behind_one_address_gets_in_at_the_connect_rate(site, transport,
     assert site.loop.time() >= 11
 
 
+@pytest.mark.sampled
 @both_ways_to_give_up
 @pytest.mark.parametrize("style", ["blocking", "pooled"])
 def test_a_fleet_gets_through_a_busy_login_plugin(site, style, vanishes):
@@ -77,6 +80,7 @@ def test_devices_with_a_new_client_id_for_each_attempt_get_through_a_busy_plugin
     site.admits(fleet, within_s=40)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("patience_s", [3, 60])
 @pytest.mark.parametrize("style", ["blocking", "pooled"])
 def test_a_busy_topic_plugin_loses_no_acknowledged_reading(site, style, patience_s):

@@ -117,6 +117,7 @@ def report(history):
     return lines
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", seeds(25))
 def test_outages_lose_no_message_and_grant_no_right(seed, tmp_path, monkeypatch, caplog):
     caplog.set_level(logging.ERROR, "highway")

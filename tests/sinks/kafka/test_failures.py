@@ -134,6 +134,7 @@ def test_messages_wait_for_a_missing_topic_which_the_sink_does_not_create(new_si
     assert empty_kafka.values_by_key() == {"plant/a": [b"1"]}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "logged"),
     [

@@ -72,6 +72,7 @@ def test_a_client_certificate_is_sent(kafka, authority, trial):
     assert trial(cafile=authority.cafile, certfile=client.both) == "connected"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"])
 def test_each_mechanism_logs_in_only_with_the_right_password(kafka, authority, trial, tmp_path, mechanism):
     kafka.login = mechanism, "highway", "s3cret"

@@ -35,6 +35,7 @@ def broker(new_broker):
     return broker
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("keys", "payload"),
     [

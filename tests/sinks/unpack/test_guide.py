@@ -73,6 +73,7 @@ def play_a_day(site):
         wait_until(lambda: site.call(lambda: not any(sink.lag_records for sink in sinks)))
 
 
+@pytest.mark.weekly
 def test_a_day_of_each_device_raises_no_alarm_and_each_death_is_notified(site, monkeypatch):
     monkeypatch.setattr("highway.broker.operations.broker_uptime.BREAK_S", math.inf)  # a step of the clock is no outage
     # The day passes in seconds, which the sinks would take for a steady stream that they should gather.

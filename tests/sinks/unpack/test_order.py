@@ -25,6 +25,7 @@ AS_LINES = (
 )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("section", "payload"), [AS_JSON, AS_LINES], ids=["json", "influx"])
 @pytest.mark.parametrize(("alarm_time", "order"), [("arrival", [3, 0, 1]), ("timestamp", [0, 1, 3])])
 def test_the_newest_reading_of_a_message_is_current(new_broker, section, payload, alarm_time, order):

@@ -53,6 +53,7 @@ def check(seed, chosen):
         pytest.fail(report, pytrace=False)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", seeds(12))
 def test_one_bad_file_breaks_no_invariant(seed):
     check(seed, random.Random(seed).sample(matrix.combinations(), 80))

@@ -10,6 +10,7 @@ from tests.jetstream.model.untuned import UntunedClusterSite
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("site_type", [UntunedSite, pytest.param(UntunedClusterSite, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("absence", [("pass_days",), ("stay_down", "restart"), ("stay_down", "kill")])
 @pytest.mark.parametrize(("days", "emptied"), [(6.9, set()), (8, {"jobs"}), (100, {"jobs", "other"})])

@@ -167,6 +167,7 @@ def test_history_names_a_wrong_parameter(broker, wrong):
     assert next(iter(wrong)) in answer.json()["detail"]
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("statement", "topic", "expected"),
@@ -187,6 +188,7 @@ def test_statements(broker, statement, topic, expected):
     assert rows(broker, statement, "--topic", topic) == expected
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("expression", "expected"),
