@@ -1,6 +1,6 @@
 """Write CSV (RFC 4180, with line feeds) so that a spreadsheet doesn't run a device's text as a formula.
 
-The `csv` module isn't used, because it can't be told to quote semicolons and tabs as well.
+The `csv` module isn't used, because it has no option to also quote cells with semicolons or tabs.
 """
 
 import re
