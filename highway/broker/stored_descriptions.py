@@ -12,7 +12,7 @@ import json
 from collections.abc import Mapping
 from contextlib import suppress
 
-from highway.descriptions import UNDESCRIBED, Description
+from highway.descriptions import UNDESCRIBED, Description, linked
 from highway.errors import StorageError
 from highway.foundations.stored_keys import DESCRIPTION
 from highway.storage import SAFE, Engine, KeyValues
@@ -26,7 +26,7 @@ def _decode(value: bytes) -> Description:
 
 def read_descriptions(state: KeyValues) -> dict[str, Description]:
     """Return the stored payload descriptions by log: those that the broker last applied."""
-    return {key.removeprefix(DESCRIPTION).decode(): _decode(value) for key, value in state.items(DESCRIPTION)}
+    return linked({key.removeprefix(DESCRIPTION).decode(): _decode(value) for key, value in state.items(DESCRIPTION)})
 
 
 def with_earlier_keys(

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from decimal import Decimal
 from typing import Any
 
-from highway.descriptions import Bits, DescribedField
+from highway.descriptions import NOTHING_VALID, Bits, DescribedField
 
 from .values import to_number
 
@@ -19,6 +19,8 @@ def adjusted(field: DescribedField | None, sent: Sequence[Any]) -> Sequence[Any]
     """
     if field is None or not field.is_adjusted:
         return sent
+    if field.valid == NOTHING_VALID:
+        return [None] * len(sent)
     if set(map(type, sent)) in ({int}, {float}):
         # Adjust each distinct value once. This needs values of one type, because 1, 1.0 and True are equal as dict
         # keys.

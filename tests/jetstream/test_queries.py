@@ -105,3 +105,21 @@ def test_a_query_fetches_neither_other_topics_nor_other_times(new_node, monkeypa
         fetched.clear()
         assert numbers(node, selection) == [0] * 32
         assert 1 << 20 < sum(fetched) < 12 << 20
+
+
+def test_a_late_entry_and_its_corrections_apply_at_every_node(new_node):
+    first = new_node().start()
+    second = new_node().start()
+    for topic in "plant/1", "plant/2":
+        publish(first, topic, [{"time": OLD_S, "old": 1}, {"time": OLD_S + 86_400, "n": 20}])
+    corrections = [
+        {"topic": "plant/2", "fields": {"n": {"add": 10}}},
+        {"from": "2020-01-01", "until": "2020-09-14", "fields": {"n": {"path": "old", "scale": 1, "valid": [0, 99]}}},
+    ]
+    first.reload(topics=[{**ENTRY, "fields": {"n": {"scale": 0.1}}, "corrections": corrections}])
+
+    def charted():
+        return sorted(point["value"] for point in ask(second, "history?topic=plant/%2B&field=n&from=earliest"))
+
+    wait_until(lambda: charted() == [1, 2, 11, 12])
+    assert numbers(second) == [1, 2, 11, 12]

@@ -39,7 +39,9 @@ class Places:
             return None
         log = entry_of(found.log.name if isinstance(found, Feed) else found.name)
         entry = self._epochs.entries.get(log)
-        return None if entry is None else Place(log, entry, found if isinstance(found, Feed) else None)
+        if entry is None:
+            return None
+        return Place(log, entry.of_topic(topic_name), found if isinstance(found, Feed) else None)
 
     def entry_of(self, topic_name: bytes) -> EntryRules | None:
         place = self.of(topic_name)

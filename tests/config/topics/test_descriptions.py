@@ -33,7 +33,7 @@ def test_every_key_arrives_and_is_remembered_for_commands(load, tmp_path):
         ("mode", "mode", "text", None, None, None, None, None),
     )
     time_keys = "at", "%d.%m.%Y %H:%M", "Europe/Berlin"
-    assert settings.broker.description_of("air/x") == (fields, *time_keys, "samples", True, (), False)
+    assert settings.broker.description_of("air/x") == (fields, *time_keys, "samples", True, (), False, None)
     assert load(to_yaml(settings)).broker.descriptions == settings.broker.descriptions
     (tmp_path / LAST_RUN).write_text('{"time_fields": {"gone": "ts"}}')  # as an earlier release wrote it
     state = Meta()
@@ -41,6 +41,7 @@ def test_every_key_arrives_and_is_remembered_for_commands(load, tmp_path):
     record_run(settings, Source(tmp_path / "c.yaml", environ={}))
     remembered = descriptions_of(tmp_path, state)
     assert remembered.pop("gone").time_field == "ts"
+    assert [one.log for one in remembered.pop("other").successors] == ["air", "rest"]
     assert remembered == settings.broker.descriptions
 
 

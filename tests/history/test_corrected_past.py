@@ -1,0 +1,46 @@
+"""Last values and charts find a past that only a history has, under the keys of its time."""
+
+import time
+
+import pytest
+
+from tests.history.edited_site import site  # noqa: F401  a fixture
+
+pytestmark = pytest.mark.slow
+
+NOW_S = int(time.time())
+KEPT = {"retention": "1d", "history": "1y"}
+TANKS = {"topic": "tank/+", "log": "tanks", "time_field": "ts", "only_changes": True, **KEPT}
+
+
+def values(site, topic):
+    return {one["field"]: one["value"] for one in site.get(f"values?topic={topic}")["values"]}
+
+
+def test_a_held_value_under_the_old_key_is_found_in_its_block(site):
+    site.restart({**TANKS, "fields": ["pump", "m"]})
+    site.publish("tank/1", [{"ts": NOW_S - 60, "m": 1.5}])
+    site.pass_days(3)
+    site.publish("tank/1", [{"ts": NOW_S + 3 * 86_400, "pump": 1}])
+    old = {
+        "until": time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(NOW_S)),
+        "fields": {"level": {"path": "m", "scale": 100}},
+    }
+    site.reload({**TANKS, "fields": ["pump", "level"], "corrections": [old]})
+    assert site.storage.logs["tanks"].log_start_offset == 1
+    assert values(site, "tank/1") == {"pump": 1, "level": 150}
+
+
+@pytest.mark.parametrize("apply", ["reload", "restart"])
+def test_the_history_of_other_gets_the_times_of_a_late_entry(site, apply):
+    other = {"topic": "#", "log": "other", **KEPT}
+    site.restart(other)
+    site.publish("tank/1", [{"rows": [{"ts": NOW_S - 7200, "cm": 10}, {"ts": NOW_S - 3600, "cm": 20}]}])
+    site.pass_days(0)
+    getattr(site, apply)({**TANKS, "readings": "rows", "fields": {"level": {"path": "cm", "scale": 0.01}}}, other)
+    for days in 0, 3:
+        site.pass_days(days)
+        points = site.get("history?topic=tank/1&field=level&points=all&from=earliest")
+        assert [(one["time"] // 1000, one["value"]) for one in points] == [(NOW_S - 7200, 0.1), (NOW_S - 3600, 0.2)]
+        assert values(site, "tank/1")["level"] == 0.2
+    assert site.storage.logs["other"].log_start_offset == 1
