@@ -13,11 +13,11 @@ KEPT = {"retention": "1d", "history": "1y"}
 TANKS = {"topic": "tank/+", "log": "tanks", "time_field": "ts", "only_changes": True, **KEPT}
 
 
-def values(site, topic):
-    return {one["field"]: one["value"] for one in site.get(f"values?topic={topic}")["values"]}
+def values(broker, topic):
+    return {one["field"]: one["value"] for one in broker.get(f"values?topic={topic}")["values"]}
 
 
-def test_a_held_value_under_the_old_key_is_found_in_its_block(site):
+def test_a_held_value_under_the_old_key_is_found_in_its_block(site):  # noqa: F811
     site.restart({**TANKS, "fields": ["pump", "m"]})
     site.publish("tank/1", [{"ts": NOW_S - 60, "m": 1.5}])
     site.pass_days(3)
@@ -32,7 +32,7 @@ def test_a_held_value_under_the_old_key_is_found_in_its_block(site):
 
 
 @pytest.mark.parametrize("apply", ["reload", "restart"])
-def test_the_history_of_other_gets_the_times_of_a_late_entry(site, apply):
+def test_the_history_of_other_gets_the_times_of_a_late_entry(site, apply):  # noqa: F811
     other = {"topic": "#", "log": "other", **KEPT}
     site.restart(other)
     site.publish("tank/1", [{"rows": [{"ts": NOW_S - 7200, "cm": 10}, {"ts": NOW_S - 3600, "cm": 20}]}])
