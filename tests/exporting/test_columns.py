@@ -204,9 +204,9 @@ def test_each_log_has_its_own_path_for_a_name_and_differences_are_named():
 @pytest.mark.slow
 def test_a_senml_name_with_several_units_is_named():
     logs = {Description(readings="senml"): ['[{"n":"v","u":"%RH","v":20}]', '[{"n":"v","u":"lat","v":60}]']}
-    assert ask("select v from readings", logs, sampled=1)[1].startswith("v mixes the units %RH and lat")
-    with pytest.raises(SqlError, match="v mixes the units %RH and lat"):
-        ask("select avg(v) from readings", logs, sampled=1)
+    for statement in "select v from readings", "select avg(v) from readings":
+        with pytest.raises(SqlError, match=r'v also has the unit lat, .*"v\[%RH\]", "v\[lat\]"'):
+            ask(statement, logs, sampled=1)
     assert ask("select count(*) from readings", logs)[1] == ""
 
 

@@ -13,6 +13,7 @@ from tests.history.simulated_site import LOG
 pytestmark = pytest.mark.slow
 
 MEAN = "select avg(temp) from readings"
+MEANS = 'select avg("temp[Cel]"), avg("temp[K]") from readings'
 
 
 def pack(unit, value, other_records):
@@ -40,12 +41,11 @@ def test_a_change_of_unit_is_not_averaged(tmp_path, monkeypatch, readings, histo
     (series,) = asyncio.run(run())["series"]
     refused = highway("query", MEAN, "--data-dir", tmp_path / "data")
     assert (refused.code != 0, refused.out) == (True, b"")
-    assert "temp mixes the units Cel and K: room/a has K at " in refused.err
+    assert '"temp[Cel]"' in refused.err
+    assert '"temp[K]"' in refused.err
     assert (series["points"][0]["value"], series["unit"], series["unconverted"]) == (21, "Cel", 30)
 
-    assert "--field pack=.:text" in refused.err
-    selected = f"""{MEAN} where pack like '%"Cel"%'"""
-    assert query(tmp_path / "data", selected, "--field", "pack=.:text")[0] == [(21,)]
+    assert query(tmp_path / "data", MEANS) == ([(21, 293)], "")
     assert query(tmp_path / "data", "select avg(other0) from readings") == ([(3,)], "")
 
 
@@ -66,4 +66,5 @@ def test_a_change_of_unit_in_a_nested_pack_is_not_averaged(tmp_path, history, ot
     (series,) = asyncio.run(run())["series"]
     assert (series["points"][0]["value"], series["unconverted"]) == (21, 30)
     refused = highway("query", MEAN, "--field", "temp=e.temp", "--data-dir", tmp_path / "data")
-    assert "temp mixes the units Cel and K: room/a has K at " in refused.err
+    assert '"temp[K]"' in refused.err
+    assert query(tmp_path / "data", MEANS, "--field", "temp=e.temp") == ([(21, 293)], "")
