@@ -11,6 +11,7 @@ from highway.readings.blocks import UnreadableBlockError, shape_of
 from highway.readings.imports import SIGNPOST_TOPIC, Imports, block_in, file_id_of, imported_readings
 from highway.readings.runs import BlockPart, Run
 from highway.readings.selection import Period, Selection
+from highway.readings.variants import of_topic
 
 
 class QueriedImports:
@@ -29,15 +30,16 @@ class QueriedImports:
         for topic, payload, run in self._runs(start, period):
             yield BlockPart(log, self._description, topic, run, file_id_of(payload))
 
-    def census(self, start: int, period: Period) -> Iterator[Any]:
+    def census(self, start: int, period: Period) -> Iterator[tuple[Description, Any]]:
         """Yield enough parsed readings to include every field, for discovering the table's columns."""
-        shapes: set[int | None] = set()
-        for _, payload, run in self._runs(start, period):
-            shape = shape_of(block_in(payload), period.overlaps)
+        shapes: set[tuple[int | None, Description]] = set()
+        for topic, payload, run in self._runs(start, period):
+            description = of_topic(self._description, topic)
+            shape = shape_of(block_in(payload), period.overlaps), description
             if shape not in shapes:
                 if len(run.times) == imported_readings(payload):
                     shapes.add(shape)
-                yield from run.contents()
+                yield from ((description, content) for content in run.contents())
 
     def _runs(self, start: int, period: Period) -> Iterator[tuple[bytes, bytes, Run]]:
         """Yield (topic, record payload, readings) for each run of imported readings in `period`."""
