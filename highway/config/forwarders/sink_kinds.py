@@ -50,3 +50,7 @@ class TargetSection(Section):
     def tag_columns(self) -> Sequence[str] | None:
         """Return `tags`, the columns that only label a row, if the target can't store a row without another value."""
         return None
+
+    def separates_logs(self) -> bool:
+        """Return whether each log gets its own files or table, and so its own columns."""
+        return False

@@ -136,3 +136,27 @@ def test_a_bridge_and_a_sink_need_different_names(load):
     bridge = "bridges:\n  up: {addresses: ['a:1'], topics: ['a/# out']}\n"
     with pytest.raises(ConfigError, match=r"c.yaml:4:3: sinks.up: a bridge has this name, too"):
         load(bridge + "sinks:\n  up: {topics: ['a/#'], parquet: {directory: a}}\n")
+
+
+@pytest.mark.parametrize(
+    ("keys", "warns"),
+    [
+        ("topics: ['#'], http: {url: 'http://db.example'}", True),
+        ("topics: ['#'], influxdb: {url: 'http://db.example/write?db=a', measurement: all}", True),
+        ("topics: ['#'], influxdb: {url: 'http://db.example/write?db=a'}", False),
+        ("topics: ['#'], parquet: {directory: files}", False),
+        ("topics: [eu/+], http: {url: 'http://db.example'}", False),
+        ("topics: ['#'], columns: {hum: {}}, http: {url: 'http://db.example'}", False),
+    ],
+)
+def test_two_units_in_one_column_are_named(load, keys, warns):
+    settings = load(f"""\
+topics:
+  - {{topic: eu/+, fields: {{temp: {{unit: C}}, hum: {{unit: "%"}}}}}}
+  - {{topic: us/+, fields: {{temp: {{unit: F}}, hum: {{}}}}}}
+sinks:
+  all: {{{keys}}}
+""")
+    mixtures = [warning for warning in settings.warnings if "units" in warning]
+    assert len(mixtures) == warns
+    assert all(":5:" in one and "sinks.all: temp mixes the units C and F; give each" in one for one in mixtures)
