@@ -20,6 +20,7 @@ from highway.importing.readings.table import quoted
 from highway.readings.decoding import WHOLE, FieldReader, listed_fields
 from highway.readings.selection import NO_END
 from highway.readings.values import to_text
+from highway.readings.variants import at, of_topic
 
 _FIRST_ROWS = 5
 _CELL_CHARS = 40
@@ -148,6 +149,7 @@ def _row_of(sensor: ImportedSensor, time_ms: int, content: Any) -> Row:
 
 def _as_charted(topic: str, description: Description, zone: tzinfo, time_ms: int, content: Any) -> Row:
     """Return a preview row with the values that charts and queries will show."""
+    description = at(of_topic(description, topic.encode()), time_ms)
     names = [*(field.name for field in description.fields), *dict(listed_fields(content, description))]
     readers = {"value" if name == WHOLE else name: FieldReader(name, description) for name in names}
     return {

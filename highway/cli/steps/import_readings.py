@@ -151,6 +151,8 @@ def _target_of(data_dir: Path, topic: str) -> TargetEntry:
         if error.exit_code not in (Exit.NOT_FOUND, Exit.REFUSED):
             raise
         raise UnusableFileError(error.message) from error
+    if corrected := found.get("with_corrections"):
+        return TargetEntry(found["log"], Description.from_stored(corrected))
     return TargetEntry(found["log"], Description.from_json(found["description"]))
 
 

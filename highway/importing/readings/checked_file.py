@@ -87,7 +87,7 @@ class CheckedFile:
         self._target_of = target_of
         self._now_ms = now_ms
         self._by_cell: dict[str, ImportedSensor] = {}  # keyed by the text in the column `topic`
-        self.layouts: dict[str, RowLayout] = {}  # keyed by log name
+        self.layouts: dict[TargetEntry, RowLayout] = {}  # corrections make the topics of one log differ
         self.sensors: dict[int, ImportedSensor] = {}  # the sensors that have readings, keyed by `ImportedSensor.number`
         self.without_values = 0  # the number of rows with a time but no value
         self.outside_period = 0
@@ -142,9 +142,9 @@ class CheckedFile:
         if not topic:
             raise UnusableFileError("the row has no topic", "add it, or delete the row")
         target = self._target_of(topic)
-        if target.log not in self.layouts:
-            self.layouts[target.log] = RowLayout(self.table, cells, target, self.options, self._now_ms)
-        self._by_cell[cell] = ImportedSensor(len(self._by_cell), topic, self.layouts[target.log])
+        if target not in self.layouts:
+            self.layouts[target] = RowLayout(self.table, cells, target, self.options, self._now_ms)
+        self._by_cell[cell] = ImportedSensor(len(self._by_cell), topic, self.layouts[target])
         return self._by_cell[cell]
 
     def _time_of(self, sensor: ImportedSensor, line: int, cells: Cells) -> int:

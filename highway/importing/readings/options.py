@@ -27,4 +27,4 @@ class TargetEntry(NamedTuple):
     """The topic entry whose history gets the readings of a topic."""
 
     log: str
-    description: Description
+    description: Description  # that of the topic, which may still depend on the time

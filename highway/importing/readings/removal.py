@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Iterator
 from highway.readings.imports import Replacement
 from highway.readings.runs import BlockPart
 from highway.readings.selection import NO_END, Period
+from highway.readings.variants import of_topic
 
 from .fields import field_names
 
@@ -32,7 +33,8 @@ class Removal:
     def _add(self, part: BlockPart) -> None:
         self._logs_and_topics.add((part.log, part.topic.decode()))
         self.readings += len(part.run.times)
-        self.fields.update(*(field_names(content, part.description) for content in part.run.contents()))
+        description = of_topic(part.description, part.topic)
+        self.fields.update(*(field_names(content, description) for content in part.run.contents()))
         self.first_ms = min(self.first_ms, part.run.times[0])
         self.last_ms = max(self.last_ms, part.run.times[-1])
         self.first_part = self.first_part or part

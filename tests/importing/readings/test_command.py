@@ -39,7 +39,18 @@ ROOMS = {
     "fields": {"temp": {"path": "air.t", "scale": 0.1, "alarm": {"above": 30}}},
 }
 SMALL = {"topic": "small/+", "history": "10y", "history_bytes": "1MiB"}
-ENTRIES = [ROOMS, SMALL, *yaml.safe_load(re.search(r"(?s)```yaml\n(.*?)```", GUIDE)[1])]
+PROBES = {
+    "topic": "probe/+",
+    "history": "10y",
+    "fields": {"temp": {"path": "t", "scale": 0.1}, "hum": {}},
+    "corrections": [
+        {"topic": "probe/calibrated", "fields": {"temp": {"path": "old", "add": -0.5}}},
+        {"topic": "probe/bad", "until": "2025-01-01 02:00", "fields": {"temp": {"valid": False}}},
+        {"topic": "probe/scaled", "until": "2025-01-01 02:00", "fields": {"temp": {"scale": 1}}},
+        {"topic": "probe/moved", "until": "2025-01-01 02:00", "fields": {"temp": {"path": "old"}}},
+    ],
+}
+ENTRIES = [ROOMS, SMALL, PROBES, *yaml.safe_load(re.search(r"(?s)```yaml\n(.*?)```", GUIDE)[1])]
 _NUMBERS = itertools.count()
 
 
@@ -84,6 +95,40 @@ class Room:
 @pytest.fixture
 def room(broker, tmp_path):
     return Room(broker, tmp_path)
+
+
+@pytest.mark.slow
+def test_each_topic_of_a_file_is_imported_with_its_own_corrections(broker, room):
+    topics = "probe/plain", "probe/calibrated", "probe/bad"
+    rows = [f"2025-01-01 {hour}:00,{topic},2{hour}\n" for topic in topics for hour in (1, 2)]
+    room.file.write_text("time,topic,temp\n" + "".join(rows))
+    ran = broker.run("import", "readings", room.file, "--apply", "--json")
+    assert [row["values"]["temp"] for row in json.loads(ran.out)["first_rows"]] == [21, 22, 21, 22, None]
+    found = [[point["value"] for point in get(broker, "history", topic=topic, points="all")] for topic in topics]
+    assert found == [[21, 22], [21, 22], [22]]
+    removal = json.loads(broker.run("import", "readings", room.file, "--remove", "--json").out)
+    assert list(removal["fields"]) == ["temp"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("topic", "refused_flags", "text", "flags"),
+    [
+        ("probe/scaled", [], "time,temp\n{},21\n{},220\n", ["--raw"]),
+        ("probe/moved", ["--raw"], "time,old,t\n{},210,\n{},,220\n", ["--raw"]),
+        ("probe/scaled", [], 'time,whole_reading\n{},"{{""t"":21}}"\n{},"{{""t"":220}}"\n', []),
+    ],
+)
+def test_a_field_with_a_dated_correction_is_imported_only_as_it_was_sent(room, topic, refused_flags, text, flags):
+    room.topic = topic
+    room.write((1, 21), (2, 22))
+    refused = room.run("--apply", *refused_flags)
+    assert refused.code == Exit.USAGE
+    assert re.search("'temp' .*correction.*--raw.*whole_reading.*nothing was stored", refused.err)
+    assert room.run("--field", "hum=temp").code == 0
+    room.file.write_text(text.format("2025-01-01 1:00", "2025-01-01 2:00"))
+    assert [row["values"]["temp"] for row in room.apply(*flags)["first_rows"]] == [21, 22]
+    assert [point["value"] for point in get(room.broker, "history", topic=topic, points="all")] == [21, 22]
 
 
 @pytest.mark.slow
