@@ -6,6 +6,7 @@ from typing import Any
 
 from highway.descriptions import Description
 
+from . import variants
 from .decoding import FieldReader, Rank, charted_fields, listed_fields, rank_of
 
 _DECIDING_READINGS = 16  # the choice is final after this many readings with numbers
@@ -37,12 +38,13 @@ class DefaultField:
         """Add the parsed payload of a reading."""
         if self.is_decided:
             return
-        readers = ((name, FieldReader(name, self._description)) for name in self._charted)
+        description = variants.at(self._description, time_ms)
+        readers = ((name, FieldReader(name, description)) for name in self._charted)
         if first := next((name for name, reader in readers if reader.level(reader.find(content)) is not None), None):
             self._sent.add(first)
             self._deciding += 1
             return
-        fields = list(listed_fields(content, self._description))
+        fields = list(listed_fields(content, description))
         ranks = {field: rank for field, value in fields if (rank := rank_of(field, value, time_ms)) is not None}
         if not ranks:
             return
