@@ -1,5 +1,6 @@
 // The words around a chart: its title, why it is empty, and what it has and leaves out.
 
+import { badPeriods } from "./corrections.js";
 import { counted, number } from "./format.js";
 import { adviceForText, mayLackOnlyChanges } from "./held.js";
 import { isDrawn } from "./panels.js";
@@ -24,9 +25,10 @@ function whyUnconverted({ isState, unit }, { aggregate, equals }) {
 export function describe({ undated, future, series }, asked, isNamed, view) {
   const hasEnd = isTime(view.until);
   const ofAll = told([[undated, "without a valid time"], [future, `dated in the future${hasEnd ? "" : " and left out"}`]]);
-  const sentences = (series.length ? series : [{ ...asked, messages: 0 }]).slice(0, MAX_SERIES).map(({ topic, field, unit, messages, missing, unconverted, resets, isState, points, held, only_changes: onlyChanges }) => {
+  const sentences = (series.length ? series : [{ ...asked, messages: 0 }]).slice(0, MAX_SERIES).map(({ topic, field, unit, messages, missing, unconverted, resets, isState, points, held, corrections, only_changes: onlyChanges }) => {
     const mayBeOmitted = onlyChanges && (points.length > 0 || held !== undefined || unconverted > 0); // an unchanged value still counts
-    const faults = told([[mayBeOmitted ? 0 : missing, `without ${field ? "this field" : "a number"}`], [unconverted, whyUnconverted({ isState, unit }, view)]]);
+    const lack = `${badPeriods({ corrections }).length ? "marked bad or " : ""}without ${field ? "this field" : "a number"}`;
+    const faults = told([[mayBeOmitted ? 0 : missing, lack], [unconverted, whyUnconverted({ isState, unit }, view)]]);
     if (resets) faults.push(`${counted(resets, "counter reset")} assumed`);
     const name = isNamed ? `${[topic, field].filter(Boolean).join(" \u00b7 ")}: ` : "";
     return name + [counted(messages, "message"), ...faults].join(", ");
@@ -42,6 +44,7 @@ export function damageIn(answers) {
 }
 
 export function whyEmpty(series, view) {
+  if (series.some((one) => badPeriods(one).length)) return "No valid readings: this range has a period that is marked bad. Choose a longer range, or another field.";
   const advice = adviceForText(series, view);
   if (advice) return `No numbers in this range. ${advice}`;
   if (view.aggregate === "consumption") return "No part of this range lies between two readings. Choose a longer one, or another field.";

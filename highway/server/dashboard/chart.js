@@ -4,7 +4,7 @@
 import { color, h, show } from "./dom.js";
 import { rate, tickLabels, time } from "./format.js";
 import { drawLanes } from "./lanes.js";
-import { drawBands, drawBarValues, drawLimits, drawPartialBars, within } from "./marks.js";
+import { drawBandLabels, drawBands, drawBarValues, drawLimits, drawPartialBars, within } from "./marks.js";
 import { bars } from "./shapes.js";
 import { sharesTip } from "./shares.js";
 import { drawUnknown, highestStack, unknownText } from "./unknown.js";
@@ -171,6 +171,7 @@ export class Chart {
     this.box = box;
     this.settings = { colors, labels, seconds, format, onZoom, holds, directions, limits, barSeconds, stepSeconds, states, zone };
     this.bands = [];
+    this.corrections = [];
     this.details = [];
     this.data = [[], ...colors.map(() => [])];
     this.build = this.build.bind(this);
@@ -207,7 +208,7 @@ export class Chart {
     const unknown = () => this.details.map((line) => line.unknown);
     const range = (plot, min, max) => look.range(plot, min, barSeconds ? Math.max(max, highestStack(unknown())) : max);
     const drawBehind = (plot) => {
-      drawBands(plot, this.bands);
+      drawBands(plot, [...this.corrections, ...this.bands]);
       within(plot, () => drawUnknown(plot, unknown(), { colors, stepSeconds, hasBars: barSeconds > 0 }));
     };
     const options = {
@@ -239,6 +240,7 @@ export class Chart {
     } else {
       drawLimits(plot, limits);
     }
+    drawBandLabels(plot, this.corrections);
   }
 
   // Returns the tooltip of a line's point at the second `at`, or "" for none. The pointer is at the second `pointerAt`.
@@ -259,7 +261,9 @@ export class Chart {
   //   since     a Map from the second of each point that only continues a value to the ms of that value's reading
   //   spans     what `drawLanes` draws, for states
   //   shares    the `shares` of downsampled states
-  set(lines, range = null, details = []) {
+  // `corrections` are bands with a `label`; see `drawBands`.
+  set(lines, range = null, details = [], corrections = []) {
+    this.corrections = corrections;
     this.details = details;
     this.range = range;
     this.data = lines.length > 1 ? uPlot.join(lines, lines.map(() => [0, NULL_EXPAND])) : lines[0];

@@ -1,6 +1,7 @@
 // For sensors that report only changes: the value that holds at the start of a chart, and the times when no value holds.
 
 import { nowMs } from "./clock.js";
+import { badPeriods } from "./corrections.js";
 import { outages, outagesOf } from "./outages.js";
 
 const DAY_MS = 86_400_000;
@@ -47,10 +48,10 @@ export async function withHeldValues({ from_ms: fromMs, series }, ask) {
   const unheld = known.filter((one) => one.isState && !one.only_changes && one.points[0].time < fromMs);
   const unchanged = [...held.values(), ...unheld]
     .filter(({ topic }) => !series.some((one) => one.topic === topic))
-    .map((one) => ({ ...one, points: [], messages: 0, missing: 0, unconverted: 0 }));
+    .map((one) => ({ ...one, points: [], messages: 0, missing: 0, unconverted: 0, corrections: [], all_corrected: false }));
   return [...series, ...unchanged].map((one) => {
     const before = held.get(one.topic);
-    const isSameField = before?.field === one.field && before.isState === one.isState;
+    const isSameField = before?.field === one.field && before.isState === one.isState && before.unit === one.unit;
     return isSameField ? { ...one, held: before.points[0].value, heldMs: before.points[0].time } : one;
   });
 }
@@ -94,14 +95,16 @@ export function withGaps(answer, ask, stepCount) {
     if (!(firstMs < lastMs)) return one;
     const equals = one.isState ? one.points[0]?.value ?? one.held : ""; // a text is valid only if it is compared; with what doesn't matter
     const hours = await askHours(one, [firstMs, lastMs], ask, stepCount, { equals });
-    return { ...one, gaps: gapsOf(hours.series[0]?.unknown ?? [], firstMs, lastMs) };
+    const { unknown = [], corrections, all_corrected: isAll } = hours.series[0] ?? {};
+    const ofUnchanged = !one.messages && { corrections, all_corrected: isAll }; // the range's own answer had no such series
+    return { ...one, ...ofUnchanged, gaps: gapsOf(unknown, firstMs, lastMs) };
   }));
 }
 
 // Returns the points of a held line from `firstMs` to `lastMs`, with a null value in each of its gaps. The gaps are only
 // as exact as their steps, so a reading within one stays, as a point of its own. A point that only continues a value
 // has `sinceMs`, the time of the value's reading, because nothing changed at its own time.
-export function heldPoints({ points, held, heldMs, gaps = [] }, firstMs, lastMs) {
+export function heldPoints({ points, held, heldMs, gaps = [], corrections }, firstMs, lastMs) {
   const changes = held === undefined || points[0]?.time <= firstMs ? points : [{ time: firstMs, value: held, sinceMs: heldMs }, ...points];
   if (!changes.length) return [];
   const heldAt = (time) => {
@@ -113,9 +116,10 @@ export function heldPoints({ points, held, heldMs, gaps = [] }, firstMs, lastMs)
     return [...(within[0]?.time === fromMs ? [] : [heldAt(fromMs)]), ...within, heldAt(untilMs)];
   };
   const endMs = Math.max(lastMs, changes.at(-1).time);
+  const bad = badPeriods({ corrections }).filter(({ fromMs }) => fromMs < endMs);
   const pieces = [];
   let knownMs = changes[0].time; // where the next piece of the line begins
-  for (const { fromMs, untilMs } of gaps) {
+  for (const { fromMs, untilMs } of [...gaps, ...bad].sort((one, other) => one.fromMs - other.fromMs)) {
     const hasPiece = fromMs > knownMs;
     if (hasPiece) pieces.push(piece(knownMs, fromMs), { time: fromMs, value: null });
     const covered = points.filter(({ time }) => (hasPiece ? time > fromMs : time >= knownMs) && time < untilMs);

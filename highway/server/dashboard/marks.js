@@ -1,12 +1,15 @@
-// What a chart draws beside its lines: the limits of alarms, a band for the time of each alarm, and the values of bars.
+// What a chart draws beside its lines: the limits of alarms, a band for each alarm and correction, and the values of bars.
 
 import { color } from "./dom.js";
 import { barEdges, barRectangle } from "./shapes.js";
+import { hatching } from "./unknown.js";
 
 const FONT_PX = 12;
 const DASH_PX = 6;
 const LEAST_BAND_PX = 2; // a short alarm stays visible in the chart of a year
 const BAND_OPACITY = 0.14;
+const HATCHED_BAND_OPACITY = 0.5;
+const LABEL_ROWS = 3; // where more labels of bands would overlap, the later ones are left out
 const PARTIAL_OPACITY = 0.6; // of the page's colour over the bar of a partial step
 const LEAST_FONT_PX = 8; // the days of a month fit on a phone
 const HALO_PX = 3; // keeps a value legible on a bar or on hatching
@@ -23,14 +26,31 @@ export function within(plot, paint) {
   ctx.restore();
 }
 
-// `bands`: [{first, last, color}], in seconds.
+// `bands`: [{first, last, color, isHatched}], in seconds.
 export function drawBands(plot, bands) {
   within(plot, (canvas, { top, height }, ratio) => {
-    canvas.globalAlpha = BAND_OPACITY;
     for (const band of bands) {
       const [left, right] = [band.first, band.last].map((second) => plot.valToPos(second, "x", true));
-      canvas.fillStyle = color(band.color);
+      canvas.globalAlpha = band.isHatched ? HATCHED_BAND_OPACITY : BAND_OPACITY;
+      canvas.fillStyle = band.isHatched ? hatching(canvas, band.color) : color(band.color);
       canvas.fillRect(left, top, Math.max(LEAST_BAND_PX * ratio, right - left), height);
+    }
+  });
+}
+
+// Writes the `label` of each of the ascending bands at its start, below any label that it would overlap.
+export function drawBandLabels(plot, bands) {
+  within(plot, (canvas, { left, top, width }, ratio) => {
+    const [font, margin] = [`${FONT_PX * ratio}px system-ui, sans-serif`, HALO_PX * ratio];
+    Object.assign(canvas, { font, textAlign: "left", textBaseline: "top", fillStyle: color("text"), strokeStyle: color("surface"), lineWidth: margin, lineJoin: "round" });
+    const rowEnds = Array(LABEL_ROWS).fill(-Infinity);
+    for (const { first, label } of bands.filter((band) => band.last > plot.scales.x.min && band.first < plot.scales.x.max)) {
+      const length = canvas.measureText(label).width + 2 * margin;
+      const start = Math.max(left, Math.min(plot.valToPos(first, "x", true), left + width - length));
+      const row = rowEnds.findIndex((end) => end <= start);
+      if (row < 0) continue;
+      rowEnds[row] = start + length;
+      for (const paint of ["strokeText", "fillText"]) canvas[paint](label, start + margin, top + margin + row * (FONT_PX * ratio + margin));
     }
   });
 }

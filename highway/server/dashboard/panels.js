@@ -3,6 +3,7 @@
 
 import { Chart } from "./chart.js";
 import { nowMs } from "./clock.js";
+import { badPeriods, correctionBands, crossesBad } from "./corrections.js";
 import { h, put, show } from "./dom.js";
 import { fieldName, isTemperature, reading, rounded, roundedText } from "./format.js";
 import { heldPoints } from "./held.js";
@@ -16,14 +17,14 @@ import { unknownEntry, unknownSteps } from "./unknown.js";
 const FEW_STATES = 5; // up to this many states fit into a low panel
 const NUDGE_S = 1e-6; // separates equal timestamps, because uPlot keeps one value for each time
 
-// [seconds, values], with a null in each outage.
+// [seconds, values], with a null in each outage and each period that is marked bad.
 function lineOf(one, stepMs) {
   const { points } = one;
   const breaks = outagesOf(one, stepMs);
   const seconds = [];
   const values = [];
   points.forEach(({ time, value }, at) => {
-    if (breaks[at]) {
+    if (breaks[at] || crossesBad(one, points[at - 1]?.time, time)) {
       seconds.push((points[at - 1].time + time) / 2000);
       values.push(null);
     }
@@ -52,9 +53,12 @@ function statesOf({ isState, points, held, shares = [] }) {
 }
 
 // [seconds, values] with a null for each step that is wholly unknown, so that the chart has a place for that step.
-function stepsOf({ points, unknown = [] }) {
+// A line also gets a null just inside each period that is marked bad.
+function stepsOf(one) {
+  const { points, unknown = [] } = one;
+  const breaks = one.isTotal ? [] : badPeriods(one).map(({ fromMs }) => fromMs + 1);
   const values = new Map(points.map(({ time, value }) => [time, value]));
-  const times = [...new Set([...unknown.map(({ time }) => time), ...values.keys()])].sort((one, other) => one - other);
+  const times = [...new Set([...unknown.map(({ time }) => time), ...values.keys(), ...breaks])].sort((earlier, later) => earlier - later);
   return [times.map((time) => time / 1000), times.map((time) => values.get(time) ?? null)];
 }
 
@@ -150,7 +154,7 @@ export class Panels {
       this.panels[at].group = group;
       show(legend, group.map((one) => legendEntry(one, one === drawn[0], whyPartial(one, stepMs, zone))));
       const lines = group.map((one) => dataOf(one, range, stepMs));
-      chart.set(lines.map(({ line }) => line), [range[0] / 1000, Math.max(range[1], ...barEnds) / 1000], lines.map(({ details }) => details));
+      chart.set(lines.map(({ line }) => line), [range[0] / 1000, Math.max(range[1], ...barEnds) / 1000], lines.map(({ details }) => details), correctionBands(group));
     });
   }
 

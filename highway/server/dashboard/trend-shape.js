@@ -1,5 +1,6 @@
 // The SVG paths and the label of a trend. The rules for lines are those of the large chart in panels.js.
 
+import { crossesBad } from "./corrections.js";
 import { rounded } from "./format.js";
 import { heldPoints } from "./held.js";
 import { outages, thinningMs } from "./outages.js";
@@ -34,7 +35,7 @@ function pointsWithin(series, [fromMs, untilMs]) {
   }
   const times = points.map(({ time }) => time);
   const breaks = outages(times, thinningMs(times, WIDTH));
-  return points.flatMap((point, at) => (breaks[at] ? [{ time: point.time, value: null }, point] : [point]));
+  return points.flatMap((point, at) => (breaks[at] || crossesBad(series, times[at - 1], point.time) ? [{ time: point.time, value: null }, point] : [point]));
 }
 
 // Splits points at the gaps. A direction has no line, so each of its points stands alone.

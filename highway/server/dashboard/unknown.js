@@ -31,7 +31,7 @@ export function highestStack(lines) {
   return lines.flatMap((steps) => [...steps.values()]).reduce((highest, { ms, value }) => Math.max(highest, value + inHours(ms)), 0);
 }
 
-function hatching(canvas, name) {
+export function hatching(canvas, name) {
   const size = Math.round(HATCH_PX * devicePixelRatio);
   const tile = h("canvas", { width: size, height: size }).getContext("2d");
   Object.assign(tile, { strokeStyle: color(name), lineWidth: devicePixelRatio, globalAlpha: HATCH_OPACITY });
