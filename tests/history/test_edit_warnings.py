@@ -3,10 +3,12 @@
 # ruff: noqa: F811  the fixture `site`
 
 import pytest
+import yaml
 
 from highway.config import Source
-from highway.config.changes.history_changes import StoredHistories
+from highway.config.changes.history_changes import HistoryRules, StoredHistories, history_warnings
 from highway.config.changes.plan import make_plan
+from highway.server.history_check import logs_with_messages
 from tests.history.edited_site import site  # noqa: F401
 
 PLAIN = {"topic": "room/+", "log": "rooms", "time_field": "ts"}
@@ -14,6 +16,8 @@ ROOMS = PLAIN | {"history": "10y"}
 LAB = {"topic": "room/lab", "log": "lab"}
 LONG_LAB = LAB | {"history": "10y"}
 SCALED = {"fields": {"n": {"scale": 0.1}}}
+COUNTED = ROOMS | {"fields": {"n": {}}}
+BAD_WEEK = {"corrections": [{"from": "2020-02-01", "until": "2020-02-08", "fields": {"n": {"valid": False}}}]}
 
 
 @pytest.mark.sampled
@@ -23,8 +27,12 @@ SCALED = {"fields": {"n": {"scale": 0.1}}}
     [
         ([ROOMS], [LAB, ROOMS], "room/lab stops getting a history"),
         ([ROOMS], [PLAIN], "room/+ stops getting a history"),
-        ([ROOMS], [LONG_LAB | SCALED, ROOMS], "`fields` don't apply to the history that room/lab has in log rooms"),
-        ([LONG_LAB, ROOMS], [LONG_LAB | SCALED, ROOMS], "`fields` don't apply"),
+        (
+            [COUNTED],
+            [LONG_LAB | SCALED, COUNTED],
+            "`fields` don't apply to the readings that room/lab has in log rooms",
+        ),
+        ([LONG_LAB, COUNTED], [LONG_LAB | SCALED, COUNTED], "`fields` don't apply"),
         ([ROOMS], [LONG_LAB | {"topic": "room/+", "log": "rooms"}], "without `time_field`"),
         ([ROOMS], [ROOMS | {"time_zone": "Europe/Berlin"}], "may be re-dated"),
     ],
@@ -45,7 +53,7 @@ def test_a_diff_a_reload_and_a_start_warn_alike(site, before, after, warning):
 def warnings_of(before, after, histories=None, **keys):
     old = Source(values={"topics": before}, environ={}).load()
     new = Source(values={"topics": after, **keys}, environ={}).load()
-    return [text for text in make_plan(old, new, histories=histories).warnings if text not in new.warnings]
+    return history_warnings(HistoryRules.of(old), new, histories)
 
 
 @pytest.mark.parametrize(
@@ -56,7 +64,10 @@ def warnings_of(before, after, histories=None, **keys):
         ([ROOMS], [{"topic": "+/lab"}, ROOMS], "room/lab stops getting a history"),
         ([ROOMS, LAB], [LAB, ROOMS], "room/lab stops getting a history"),
         ([ROOMS], [LAB | {"history": "1y"}, ROOMS], "room/lab gets a shorter history"),
-        ([ROOMS], [ROOMS | SCALED | {"log": "new"}], "`fields` don't apply"),
+        ([ROOMS], [ROOMS | SCALED | {"log": "new"}], "add a copy of the entry with `log: rooms`"),
+        ([COUNTED], [LONG_LAB | SCALED, COUNTED], "corrections: [{topic: room/lab, fields: {n: {scale: 0.1}}}]"),
+        ([COUNTED], [LONG_LAB | {"fields": {"n": {"scale": 2, "unit": "K"}}}, COUNTED], "the same `fields`"),
+        ([PLAIN | SCALED], [LAB | SCALED | BAD_WEEK, PLAIN | SCALED], "the same `fields` and `corrections`"),
     ],
 )
 def test_topics_that_move_get_a_warning(before, after, warning):
@@ -72,6 +83,12 @@ def test_topics_that_move_get_a_warning(before, after, warning):
         ([LAB, ROOMS], [LAB | {"log": "new"}, ROOMS, {"topic": "room/#"}]),
         ([{"topic": "+/lab"}, ROOMS], [LAB, ROOMS]),
         ([PLAIN], [ROOMS]),
+        ([ROOMS], [LONG_LAB | SCALED, ROOMS]),
+        ([COUNTED], [LONG_LAB | {"fields": {"n": {}, "m": {"scale": 2}}}, COUNTED]),
+        ([COUNTED], [COUNTED | {"log": "new", "fields": {"n": {}, "m": {"unit": "K"}}}]),
+        ([COUNTED | BAD_WEEK], [COUNTED | {"log": "new"}]),
+        ([COUNTED | BAD_WEEK], [COUNTED | BAD_WEEK | {"log": "new"}]),
+        ([COUNTED], [COUNTED | {"log": "new", "corrections": [{"from": "2200-01-01"} | SCALED]}]),
     ],
 )
 def test_harmless_edits_get_no_warning(before, after):
@@ -102,3 +119,123 @@ def test_a_diff_counts_a_single_path_as_one_entry():
     entries = (ROOMS | {"fields": {"temp": {"path": path}}} for path in ("temperature", ["temperature", "t"]))
     old, new = (Source(values={"topics": [entry]}, environ={}).load() for entry in entries)
     assert list(map(str, make_plan(old, new).changes)) == ["topics.rooms.fields.temp.path: 1 -> 2 entries"]
+
+
+METERS = COUNTED | {"topic": "meter/+", "log": "meters"}
+HOW = pytest.mark.parametrize("how", ["reload", "restart"])
+
+
+def edit(site, how, *entries, **keys):
+    """Apply an edit and return its warnings, which a diff must foresee, and the next start must not repeat."""
+    foreseen = list(site.diff(*entries, **keys).warnings)
+    assert getattr(site, how)(*entries, **keys) == foreseen
+    assert site.restart(*entries, **keys) == []
+    return foreseen
+
+
+@pytest.mark.slow
+@HOW
+def test_splitting_and_renaming_logs_gets_no_warning(site, how):
+    site.restart({"topic": "typo/+", "history": "1y"})
+    site.publish("door", [{"n": 1}])
+    assert edit(site, how, COUNTED, METERS) == []
+    assert "typo" not in [log["log"] for log in site.get("topics")]
+    for topic in "room/lab", "room/hall", "meter/1":
+        site.publish(topic, [{"n": 1}])
+    site.pass_days(1)
+    lab = LONG_LAB | {"fields": {"n": {}, "m": {"scale": 2}}}
+    unused = LONG_LAB | SCALED | {"topic": "room/attic", "log": "attic"}
+    energy = METERS | {"log": "energy"}
+    assert edit(site, how, lab, unused, COUNTED, energy) == []
+    assert edit(site, how, lab, COUNTED | {"topic": "room/hall", "log": "hall"}, energy) == []
+    assert {"rooms", "meters"} == {log["log"] for log in site.get("topics") if not log["topics"]}
+
+
+@pytest.mark.slow
+@HOW
+@pytest.mark.parametrize("unmatched", ["store", "reject"])
+def test_a_stored_topic_that_loses_its_entry_gets_a_warning(site, how, unmatched):
+    site.restart(ROOMS, unmatched=unmatched)
+    site.publish("room/hall", [{"n": 1}])
+    missing, ended = getattr(site, how)(LONG_LAB, unmatched=unmatched)
+    assert missing == "no topic entry for logs that hold messages: rooms; is the list of topics complete?"
+    assert "getting a history" in ended
+    assert site.reload(LONG_LAB, unmatched=unmatched) == []
+    assert site.restart(LONG_LAB, unmatched=unmatched) == [missing]
+    assert site.restart(LONG_LAB, ROOMS | {"log": "new"}, unmatched=unmatched) == []
+
+
+@pytest.mark.slow
+def test_a_rename_does_not_repeat_the_warning_of_the_first_history(site):
+    site.restart()
+    site.publish("room/lab", [{"n": 1}])
+    assert "any that log other has stay there" in site.reload(ROOMS)[0]
+    assert site.reload(ROOMS | {"log": "new"}) == []
+
+
+@pytest.mark.slow
+def test_the_advice_for_unapplied_fields_works(site):
+    def values():
+        return sorted(point["value"] for point in site.get("history?topic=room/%2B&field=n&points=all"))
+
+    site.restart(COUNTED)
+    site.publish("room/lab", [{"n": 10}])
+    site.publish("room/hall", [{"n": 20}])
+    lab = COUNTED | LAB | SCALED
+    (warning,) = site.diff(lab, COUNTED).warnings
+    corrected = COUNTED | yaml.safe_load(warning.partition("give that log's entry ")[2])
+    assert site.reload(lab, corrected) == []
+    assert values() == [1, 20]
+
+    site.publish("room/lab", [{"n": 30}])
+    renamed = lab | {"log": "new", "fields": {"n": {"scale": 0.1, "add": 1}}}
+    advice = [text.partition("if they should, ")[2] for text in site.diff(renamed, corrected).warnings]
+    assert advice == [
+        "give that log's entry corrections: [{topic: room/lab, fields: {n: {add: 1}}}]",
+        "add a copy of the entry with `log: lab` and an unused `topic`",
+    ]
+    corrected["corrections"][0]["fields"]["n"]["add"] = 1
+    assert site.reload(renamed, renamed | {"log": "lab", "topic": "unused"}, corrected) == []
+    assert values() == [2, 4, 20]
+
+
+@pytest.mark.slow
+def test_an_empty_log_has_no_messages_after_a_restore(site, tmp_path):
+    site.restart(ROOMS, METERS)
+    site.publish("meter/1", [{"n": 1}])
+    site.command("backup", "create", tmp_path / "backup")
+    site.stop()
+    site.files.data.rename(tmp_path / "old")
+    site.command("backup", "restore", tmp_path / "backup")
+    missing, _ = site.restart()
+    assert "logs that hold messages: meters;" in missing
+    assert logs_with_messages(site.storage) & {"rooms", "_history-rooms", "meters"} == {"meters"}
+    assert {log["log"] for log in site.get("topics")} & {"rooms", "meters"} == {"meters"}
+
+
+@pytest.mark.slow
+def test_a_diff_shows_only_the_corrections_that_change(site):
+    def changes(corrections):
+        plan = site.diff(COUNTED | {"corrections": corrections})
+        assert (plan.warnings, plan.waiting) == ((), [])
+        return [str(change).removeprefix("topics.rooms.corrections") for change in plan.changes]
+
+    def item(number, add=-0.4):
+        return {"topic": f"room/{number}", "fields": {"n": {"add": add}}}
+
+    many = list(map(item, range(150)))
+    site.restart(COUNTED)
+    site.publish("room/70", [{"n": 1}])
+    assert changes([item(7)]) == ["[0]: nothing -> {topic: room/7, fields: {n: {add: -0.4}}}"]
+    site.reload(COUNTED | {"corrections": many})
+    assert changes(many) == []
+    assert changes(many[:70] + many[71:]) == ["[70]: {topic: room/70, fields: {n: {add: -0.4}}} -> nothing"]
+    assert changes(BAD_WEEK["corrections"] + many) == [
+        "[0]: nothing -> {from: '2020-02-01', until: '2020-02-08', fields: {n: {valid: false}}}"
+    ]
+    many[70] = item(70, add=2)
+    assert changes(many) == [
+        "[70]: {topic: room/70, fields: {n: {add: -0.4}}} -> {topic: room/70, fields: {n: {add: 2}}}"
+    ]
+    site.reload(COUNTED | {"corrections": many})
+    assert [point["value"] for point in site.get("history?topic=room/70&field=n")] == [3]

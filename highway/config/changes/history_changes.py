@@ -6,15 +6,24 @@ module only warns: `plan.py` decides what a reload refuses, and `server/history_
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import product
 from typing import NamedTuple
 
 from highway.broker.history_logs import history_log_of
-from highway.config.changes.topic_moves import Move, Route, moved_topics
+from highway.clock import SystemClock
+from highway.config.changes.field_changes import unapplied_keys
+from highway.config.changes.topic_moves import NO_LOG, Move, Route, by_new_log, left_topics
+from highway.config.last_run import descriptions_after, targets_of
 from highway.config.settings import Settings
 from highway.config.topics.history import HistoryLimits, history_limits
-from highway.config.topics.topic_entries import Coverage
+from highway.config.topics.topic_entries import BUILT_IN_LOGS, OTHER_LOG
 from highway.descriptions import UNDESCRIBED, Description
 from highway.foundations.matching import DOLLAR_TOPICS
+from highway.mqtt.topics import intersection, matches
+
+_NAMES_SHOWN = 10
+_WITHOUT_ENTRY = BUILT_IN_LOGS | {NO_LOG}  # where topics go that no entry names
 
 
 class HistoryRules(NamedTuple):
@@ -26,13 +35,15 @@ class HistoryRules(NamedTuple):
     routes: Sequence[Route]
     limits: Mapping[str, HistoryLimits]  # contains only the logs whose topic entry has `history`
     descriptions: Mapping[str, Description]
+    targets: Mapping[str, str]  # see `targets_of`
+    logs: Collection[str]  # those that are expected to have an entry; at a start, all stored logs
 
     @classmethod
     def of(cls, settings: Settings) -> HistoryRules:
         """Return the rules of a configuration."""
         routes = routes_of(settings)
         descriptions = {route.log: settings.broker.description_of(route.log) for route in routes}
-        return cls(routes, history_limits(settings.logs), descriptions)
+        return cls(routes, history_limits(settings.logs), descriptions, targets_of(settings), descriptions.keys())
 
     def description_of(self, log: str) -> Description:
         return self.descriptions.get(log, UNDESCRIBED)
@@ -43,9 +54,13 @@ class StoredHistories:
     """The facts about stored data that `history_warnings` needs."""
 
     logs: Collection[str]  # names of the non-empty message logs and history logs
-    routes: Sequence[Sequence[Route]] = ()  # the routes of each earlier configuration, oldest first
+    # The routes of each earlier configuration with the time at which they were replaced, oldest first.
+    routes: Sequence[tuple[Sequence[Route], int]] = ()
     # The last payload description of each log, even if its topic entry was removed.
     descriptions: Mapping[str, Description] = field(default_factory=dict)
+    expired: Collection[str] = ()  # the logs from which retention has deleted messages
+    # The topic names in a log; None if unknown. A comparison adds None for each log whose names could spare a warning.
+    topics: dict[str, Collection[bytes] | None] = field(default_factory=dict)
 
 
 def routes_of(settings: Settings) -> list[Route]:
@@ -53,34 +68,60 @@ def routes_of(settings: Settings) -> list[Route]:
     return [Route(entry.topic_filter, entry.log) for entry in settings.broker.all_entries]
 
 
-def history_warnings(old: HistoryRules, new: HistoryRules, stored: StoredHistories | None) -> list[str]:
+def some_names(names: Collection[str]) -> str:
+    """List names in one line, even if there are thousands."""
+    more = f" and {len(names) - _NAMES_SHOWN} more" if len(names) > _NAMES_SHOWN else ""
+    return ", ".join(sorted(names)[:_NAMES_SHOWN]) + more
+
+
+def history_warnings(old: HistoryRules, new: Settings, stored: StoredHistories | None) -> list[str]:
     """Return a warning for each edit that loses or changes readings.
 
     If `stored` is None, every log of the old configuration is assumed to contain messages.
     """
     comparison = _Comparison(old, new, stored or StoredHistories(old.descriptions))
     warnings = [
+        *(() if stored is None else comparison.missing_entries()),
         *comparison.ended_histories(),
         *comparison.readings_left_behind(),
         *comparison.lower_limits(),
         *comparison.unapplied_fields(),
         *comparison.changed_timestamps(),
+        *comparison.moved_points(),
     ]
     return list(dict.fromkeys(warnings))
 
 
 class _Comparison:
-    def __init__(self, old: HistoryRules, new: HistoryRules, stored: StoredHistories) -> None:
+    def __init__(self, old: HistoryRules, settings: Settings, stored: StoredHistories) -> None:
         self._old = old
-        self._new = new
+        self._settings = settings
+        self._new = HistoryRules.of(settings)
         self._stored = stored
-        self._moves = self._moves_since(old.routes)
+        self._moves = left_topics(old.routes, self._new.routes)
+        self._routed: dict[str, Mapping[str, list[bytes]]] = {}  # the stored topics of a log, by their new log
 
-    def _moves_since(self, routes: Sequence[Route]) -> list[Move]:
-        """Return the topics that `routes` assigns to a log with a history, and the new configuration to another log."""
-        logs = {route.log for route in routes if route.log in self._old.limits or self._has_readings(route.log)}
-        moves = moved_topics(routes, self._new.routes) if logs else ()
-        return [move for move in moves if move.old_log in logs and move.topics.encode() != DOLLAR_TOPICS]
+    @cached_property
+    def _all_moves(self) -> dict[Move, int]:
+        """The moves of this edit and of earlier ones, each with the time at which the topics left their former log."""
+        earlier = self._stored.routes
+        left_ms = {move: end_ms for routes, end_ms in earlier for move in left_topics(routes, self._new.routes)}
+        return left_ms | dict.fromkeys(self._moves, SystemClock().now_ms())
+
+    def _is_stored(self, move: Move) -> bool:
+        """Return whether a move's former log, or its history, may have one of the topics that move."""
+        has_messages = self._has_topic(move.old_log, move)  # both are asked, so that both are noted in `topics`
+        return self._has_topic(history_log_of(move.old_log), move) or has_messages
+
+    def _has_topic(self, log: str, move: Move) -> bool:
+        if log not in self._stored.logs:
+            return False
+        names = self._stored.topics.setdefault(log, None)
+        if names is None or move.topics.startswith("$"):  # `names` lacks such topics
+            return True
+        if log not in self._routed:
+            self._routed[log] = by_new_log(names, self._new.routes)
+        return any(matches(move.topics.encode(), name) for name in self._routed[log].get(move.new_log, ()))
 
     def _has_readings(self, log: str) -> bool:
         """Return whether a log's history has readings, or will soon be filled from the log's stored messages."""
@@ -89,22 +130,33 @@ class _Comparison:
     def _last_description(self, log: str) -> Description:
         return self._old.descriptions.get(log, self._stored.descriptions.get(log, UNDESCRIBED))
 
+    def missing_entries(self) -> Iterator[str]:
+        """Yield a warning if no entry takes the topics of a removed one, as in a file that was cut off."""
+        removed = set(self._old.logs) - BUILT_IN_LOGS - self._new.descriptions.keys()
+        moves = [move for move in self._all_moves if move.old_log in removed] if removed else []
+        without_entry = (move for move in moves if move.new_log in _WITHOUT_ENTRY)
+        if logs := {move.old_log for move in without_entry if self._has_topic(move.old_log, move)}:
+            yield f"no topic entry for logs that hold messages: {some_names(logs)}; is the list of topics complete?"
+
     def ended_histories(self) -> Iterator[str]:
         """Yield a warning for topics whose new readings will no longer be added to a history."""
         old, new = self._old, self._new
-        accepted = Coverage()
-        for route in new.routes if old.limits else ():
-            accepted.add(route.topic_filter.decode())
+        ended = (old.limits.keys() & new.descriptions.keys()) - new.limits.keys()
         for topic_filter, log in old.routes:
-            if log not in old.limits or topic_filter == DOLLAR_TOPICS:
+            if log in ended and topic_filter != DOLLAR_TOPICS:
+                yield (
+                    f"topics.{log}: {topic_filter.decode()} stops getting a history, because `history` is removed; "
+                    "it is kept, but gets no new readings"
+                )
+        for move in self._moves:
+            topics, old_log, new_log = move
+            if old_log not in old.limits or new_log in new.limits:
                 continue
-            topics = topic_filter.decode()
-            if log in new.descriptions and log not in new.limits:
-                yield f"topics.{log}: {topics} stops getting a history, because `history` is removed"
-            elif accepted.find(topics) is None:
-                yield f"topics.{log}: topics of {topics} stop getting a history, because no entry matches them"
-        for topics, old_log, new_log in self._moves:
-            if old_log in old.limits and new_log not in new.limits:
+            if new_log in _WITHOUT_ENTRY and not self._is_stored(move):
+                continue  # no sensor has used this part of the former filter
+            if new_log == NO_LOG:
+                yield f"topics.{old_log}: topics of {topics} stop getting a history, because no entry matches them"
+            else:
                 yield (
                     f"topics.{new_log}: {topics} stops getting a history, because it moves here from log {old_log}; "
                     "give it an entry with `history`"
@@ -113,15 +165,14 @@ class _Comparison:
     def readings_left_behind(self) -> Iterator[str]:
         """Yield a warning for moved topics whose history won't include the messages stored in their former log."""
         old, new = self._old, self._new
-        moves = list(moved_topics(old.routes, new.routes)) if new.limits else []
-        # The topics may have moved in an earlier edit than the one that adds `history`.
-        added = new.limits.keys() - old.limits.keys()
-        for routes in self._stored.routes if added else ():
-            moves += [move for move in moved_topics(routes, new.routes) if move.new_log in added]
-        for topics, old_log, new_log in moves:
+        # The topics may have moved in an earlier edit than the one that gives them their first history.
+        continued = {move.new_log for move in self._moves if move.old_log in old.limits} - old.descriptions.keys()
+        added = new.limits.keys() - old.limits.keys() - continued
+        earlier = [move for move in self._all_moves if move.new_log in added] if added else []
+        for move in (*self._moves, *earlier):
+            topics, old_log, new_log = move
             is_copied = old_log in new.limits or self._has_readings(old_log)
-            has_messages = old_log in self._stored.logs and topics.encode() != DOLLAR_TOPICS
-            if new_log in new.limits and has_messages and not is_copied:
+            if new_log in new.limits and not is_copied and self._is_stored(move):
                 yield (
                     f"topics.{new_log}: its history gets only new readings of {topics}; any that log {old_log} has stay "
                     "there, and expire with their messages; to keep them, give that log's entry `history` too"
@@ -141,19 +192,28 @@ class _Comparison:
                 yield f"topics.{new_log}: {topics} gets a shorter history than in log {old_log} ({step})"
 
     def unapplied_fields(self) -> Iterator[str]:
-        """Yield a warning for moved topics whose new `fields` don't apply to their history in the former log."""
+        """Yield a warning for moved topics whose readings in the former log get other values than their entry says."""
         old, new = self._old, self._new
-        moves = list(self._moves)
-        edited = {log for log, one in new.descriptions.items() if one.fields != old.description_of(log).fields}
-        for routes in self._stored.routes if edited else ():
-            moves += [move for move in self._moves_since(routes) if move.new_log in edited]
-        for topics, old_log, new_log in moves:
-            applied = new.descriptions.get(old_log, self._last_description(old_log)).fields
-            if self._has_readings(old_log) and not set(new.description_of(new_log).fields) <= set(applied):
-                yield (
-                    f"topics.{new_log}: its `fields` don't apply to the history that {topics} has in log {old_log}, "
-                    "which is read with the fields of that log"
-                )
+        edited = {log for log, one in new.descriptions.items() if _fields(one) != _fields(old.description_of(log))}
+        edited |= {move.new_log for move in self._moves}
+        if not edited:
+            return
+        described = descriptions_after({**self._stored.descriptions, **old.descriptions}, self._settings)
+        for move, left_ms in self._all_moves.items():
+            _, old_log, new_log = move
+            present, former = new.description_of(new_log), described.get(old_log, UNDESCRIBED)
+            if new_log not in edited or not (present.corrections or self._has_readings(old_log)):
+                continue
+            for topics, correction in unapplied_keys(move.topics, former, present, left_ms):
+                if old_log not in new.descriptions:
+                    advice = f"add a copy of the entry with `log: {old_log}` and an unused `topic`"
+                else:
+                    advice = f"give that log's entry {correction or 'the same `fields` and `corrections`'}"
+                if self._is_stored(move._replace(topics=topics)):
+                    yield (
+                        f"topics.{new_log}: its `fields` don't apply to the readings that {topics} has in log "
+                        f"{old_log}, which describes them otherwise; if they should, {advice}"
+                    )
 
     def changed_timestamps(self) -> Iterator[str]:
         """Yield a warning for each log whose new time keys may change the timestamps of stored readings."""
@@ -171,3 +231,25 @@ class _Comparison:
                     f"topics.{log}: the new time keys also apply to stored messages in which they find a timestamp or "
                     "a list, so their readings may be re-dated"
                 )
+
+    def moved_points(self) -> Iterator[str]:
+        """Yield a warning for topics that an InfluxDB sink, which names measurements after logs, writes elsewhere."""
+        for name, sink in self._settings.file.sinks.items():
+            is_named_by_log = sink.influxdb is not None and sink.influxdb.measurement is None
+            if not is_named_by_log or self._new.targets[name] not in self._old.targets.values():
+                continue
+            for move, sink_filter in product(self._moves, sink.topics):
+                shared = intersection(move.topics.encode(), sink_filter.encode())
+                if shared is None or move.new_log == NO_LOG:
+                    continue
+                topics, old_log, new_log = written = move._replace(topics=shared.decode())
+                may_be_forgotten = old_log in self._stored.expired and old_log not in (*self._old.limits, OTHER_LOG)
+                if may_be_forgotten or self._is_stored(written):
+                    yield (
+                        f"sinks.{name}: {topics} moves from the measurement {old_log} to {new_log}; to keep its points "
+                        f"together, set `measurement: {old_log}`, which applies to all topics of the sink"
+                    )
+
+
+def _fields(description: Description) -> tuple[object, ...]:
+    return description.fields, description.corrections

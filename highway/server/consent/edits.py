@@ -17,6 +17,7 @@ from highway.broker import Broker
 from highway.broker.history_logs import history_log_of
 from highway.broker.mailboxes.mailboxes import mailboxes_of
 from highway.config import Settings
+from highway.config.changes.history_changes import HistoryRules
 from highway.config.changes.plan import Change, Plan, in_force, make_plan, weaker_logs
 from highway.config.last_run import Kept, LastRun, forwarders_of
 from highway.config.topics.history import higher_limit
@@ -25,7 +26,7 @@ from highway.forwarding.renames import stored_selectors
 from highway.server.bridges import Bridges
 from highway.server.cluster.shared_topics import SharedTopics
 from highway.server.group_lookups import GroupLookups
-from highway.server.history_check import logs_with_messages, stored_histories
+from highway.server.history_check import logs_with_messages, stored_warnings
 from highway.server.history_holds import Decision, HistoryHolds
 from highway.storage import LogSettings, Storage
 
@@ -37,6 +38,7 @@ from .groups import RemovedGroups
 from .held_limits import HeldLimits
 from .keeping_up import sends_last_round
 from .narrowed import NarrowedForwarders
+from .new_sinks import missed_histories
 from .stored_messages import key_of_log, lost_messages
 from .unnamed_logs import unnamed_logs
 
@@ -98,8 +100,8 @@ class Consent:
         groups = {name.encode(): last.max_deliveries.get(name) for name in last.groups}
         self._groups.restore_ordering(last.ordered)
         await self._groups.settle_start(groups, settings.broker.named_groups, allows_trim=allows_trim)
-        for warning in self.waiting(settings).values():
-            logger.warning("configuration: %s", warning)
+        for warning in (*await missed_histories(self._core, edit, answer), *self.waiting(settings).values()):
+            logger.warning(f"configuration: {warning}")  # noqa: G004  as an argument, a long command would be cut
 
     # A reload.
 
@@ -118,7 +120,9 @@ class Consent:
         lowered = changed if answer.allows_trim else self.holds.needing_consent(changed)
         deleted = await lost_messages(storage, lowered, lower_total)
         decisions = await self.holds.decide(new.logs, allows_trim=answer.allows_trim)
-        histories = stored_histories(storage, self._core.settings.descriptions)
+        rules = await asyncio.to_thread(HistoryRules.of, before)
+        of_stored = await stored_warnings(storage, rules, new, self._core.settings.descriptions)
+        of_stored += await missed_histories(self._core, Edit.between(before, new), answer)
         groups = await self._groups.plan(before.broker.named_groups, new.broker.named_groups, answer)
         removed = await self._forwarders.losses(Edit.between(before, new), answer)
         narrowing = await self._narrowed.review(new)
@@ -128,7 +132,7 @@ class Consent:
 
         def compare() -> tuple[Settings, Plan, list[Change]]:
             losses = [*_less_safe(before, new, stored), *lost_mailboxes(before.broker, new.broker, commands)]
-            plan = make_plan(before, new, stored, users, histories=histories)
+            plan = make_plan(before, new, users, of_stored)
             return held.applied_to(in_force(before, new)), plan, losses
 
         settings, plan, endangered = await asyncio.to_thread(compare)

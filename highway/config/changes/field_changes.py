@@ -1,0 +1,46 @@
+"""Compares how a former log and the present entry describe the fields of a topic."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from highway.config.topics.corrections import CorrectedField, as_correction
+from highway.descriptions import NOTHING_VALID, DescribedField, Description
+from highway.mqtt.topics import intersection
+from highway.readings.variants import at, of_topic
+
+
+def unapplied_keys(
+    topics: str, former: Description, present: Description, left_ms: int
+) -> Iterator[tuple[str, str | None]]:
+    """Yield the parts of the filter `topics` whose readings up to `left_ms` the two descriptions read differently.
+
+    Each comes with the correction for the former entry, if one without a period will do.
+    """
+    corrected = (intersection(one.topic_filter.encode(), topics.encode()) for one in present.corrections)
+    for part in dict.fromkeys(filter(None, [topics.encode(), *corrected])):
+        typical = part.replace(b"+", b"\0").replace(b"#", b"\0")  # a name that no narrower filter matches
+        applied, wanted = of_topic(former, typical), of_topic(present, typical)
+        # The former log may well have corrections for its past that the present entry lacks.
+        times = {left_ms, *(min(one.period[0], left_ms) for one in wanted.corrections)}
+        by_time = [_other_keys(at(applied, time_ms), at(wanted, time_ms)) for time_ms in times]
+        if fields := next(filter(None, by_time), None):
+            values = [(key, value) for keys in fields.values() for key, value in keys.items()]
+            can_correct = all(key in CorrectedField.model_fields and value is not None for key, value in values)
+            special = {"topic": part.decode(), "fields": fields}
+            general: dict[str, Any] = special | {"fields": {field.name: {} for field in applied.fields}}
+            yield part.decode(), as_correction(special, general) if can_correct and not wanted.corrections else None
+
+
+def _other_keys(applied: Description, wanted: Description) -> dict[str, dict[str, Any]]:
+    found = {}
+    for field in wanted.fields:
+        before = _keys(applied.field(field.name) or DescribedField(field.name, field.name, field.kind, field.unit))
+        if keys := {key: value for key, value in _keys(field).items() if value != before[key]}:
+            found[field.name] = keys
+    return found
+
+
+def _keys(field: DescribedField) -> dict[str, Any]:
+    """Return a field's keys as a correction would write them."""
+    valid = field.valid and field.valid != NOTHING_VALID and list(field.valid)
+    return field._asdict() | {"name": None, "scale": field.scale or 1, "add": field.add or 0, "valid": valid}
