@@ -4,17 +4,21 @@ import csv
 import itertools
 import json
 import re
+import shlex
 from contextlib import ExitStack
+from datetime import datetime
 
 import pytest
 
 from highway.foundations.log_lines import rfc3339
 from tests.harness.broker_process import wait_until
+from tests.harness.commands import output_of
 from tests.harness.databases import Influxdb, Postgresql
 from tests.harness.fault_proxy import FaultProxy
 from tests.harness.guides import ROOT, blocks, commands_of
 from tests.harness.package_machine import package_machine
 from tests.harness.raw_client import RawClient
+from tests.history.edited_site import site as edited_site  # noqa: F401
 
 PAGE = (ROOT / "docs" / "restore.md").read_text("utf-8")
 EXAMPLE_OFFSET, EXAMPLE_TIME = "81232", "2026-12-21T05:00:00Z"
@@ -57,13 +61,14 @@ class Site(ExitStack):
         self.gateway.restart()
 
     def configure_centre(self, retention):
-        sink = {"topics": ["site7/plant/#"], "columns": {"n": {"type": "integer"}}, "backoff": "100ms"}
+        sink = {"topics": ["site7/plant/meter"], "columns": {"n": {"type": "integer"}}, "backoff": "100ms"}
         table = {"url": self.postgresql.url, "password": {"file": "db.password"}, "table": "readings"}
         self.centre.run("install -m 640 -g highway /dev/stdin db.password", typed=self.postgresql.password.read_text())
         settings = {
             "auth": {"password_file": "passwd", "anonymous": True},
             "topics": [
                 {"topic": "site7/commands/#", "log": "site7-commands", "durability": "SAFE"},
+                {"topic": "site7/plant/door", "log": "doors"},
                 {"topic": "site7/#", "log": "site7"},
                 {"topic": "commands/#", "log": "commands", "expires_after": "7d", "mailbox": "commands/%c/#"},
                 {"topic": "debug/#", "log": "debug", "retention": retention},
@@ -139,6 +144,7 @@ def site(tmp_path_factory):
 
 
 def back_up_during_an_outage(site):
+    site.publish("site7/plant/door", b"in a second log")
     site.measure(range(10))
     assert site.readings() == [list(range(10))] * 3
     wait_until(lambda: "site7/commands/#" in site.centre.run("sudo highway sessions show site7"), every=0.1)
@@ -172,10 +178,10 @@ def restore_and_delete_rows(site, reader):
     (reader.noted[EXAMPLE_OFFSET],) = re.findall(r"log site7: offsets 0\.\.(\d+)", printed)
 
     _, (header, _) = reader.waiting[0]
-    lines = reader.run(site.centre, "export").splitlines()
-    (newest,) = csv.DictReader(lines)
-    assert (lines[0], newest["payload"]) == (header, '{"n": 9}')
-    reader.noted[EXAMPLE_TIME] = rfc3339(int(newest["time_ms"]) - 1)  # the latest time that the page allows
+    printed_header, newest = reader.run(site.centre, "highway query").splitlines()
+    ((stored,),) = site.postgresql.query("SELECT time FROM readings WHERE n = 9")
+    assert (printed_header, datetime.fromisoformat(newest)) == (header, stored)
+    reader.noted[EXAMPLE_TIME] = rfc3339(round(1000 * stored.timestamp()) - 1)  # the latest time that the page allows
 
     for_postgresql, for_influxdb = map(reader.filled, blocks(PAGE, "sql"))
     site.postgresql.query(for_postgresql)
@@ -225,5 +231,29 @@ def test_no_reading_is_missing_or_stored_twice_after_an_outage_during_the_backup
     assert site.readings() == [list(range(35))] * 3
     check_users_commands_and_erasures(site)
     with site.client("program") as program:
-        program.subscribe((f"$log/{last_offset + 1}/+/site7/plant/#", 1))
+        program.subscribe((f"$log/{last_offset + 1}/+/site7/plant/meter", 1))
         assert sorted(json.loads(message.payload)["n"] for message in program.messages(25)) == list(range(10, 35))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("last", ["site7/plant/press", "site7/plant/door"])
+def test_step_2_finds_the_newest_reading_in_several_logs(edited_site, last, tmp_path):  # noqa: F811
+    general = {"topic": "site7/#", "log": "site7", "time_field": "ts"}
+    edited_site.restart(general)
+    edited_site.publish("site7/plant/press", [{"ts": "2026-01-01T01:00:00Z"}] * 3)
+    edited_site.reload(general | {"topic": "site7/plant/press", "log": "press"}, general)
+    for topic, hour in ("site7/plant/press", 2), (last, 3), ("site7/status", 4):
+        edited_site.publish(topic, [{"ts": f"2026-01-01T0{hour}:00:00Z"}])
+    edited_site.command("backup", "create", tmp_path / "backup")
+    output_of("backup", "restore", tmp_path / "backup", tmp_path / "restored")
+
+    def run(command):
+        return output_of(*shlex.split(command)[2:], "--data-dir", tmp_path / "restored").decode()
+
+    (query,) = (command for command, _ in Reader().waiting if "highway query" in command)
+    assert run(query).split()[-1] == "2026-01-01T03:00:00.000Z"
+    (export,) = re.findall(r"`(sudo highway export .*?)`", PAGE)
+    exported = [
+        row for log in ("site7", "press") for row in csv.DictReader(run(export.replace("LOG", log)).splitlines())
+    ]
+    assert max(row["time"] for row in exported) == "2026-01-01T03:00:00.000Z"
