@@ -57,6 +57,7 @@ def search(tab, query):
         ("audit log", "http-access"),
         ("production checklist", "security"),
         ("fault word", "devices"),
+        ("calibrate a probe", "site-changes"),
         ("sessions reset", "command-reference"),
         ("segment_bytes", "configuration"),
     ],

@@ -27,7 +27,7 @@ def likely_mistakes(path):
 
 def with_parent_keys(block):
     """Return a drop-in file for a block that may show only a bridge's topics or proxy, access rules or topic entries."""
-    if "from:" in block and "bridges:" not in block:
+    if "from:" in block and "bridges:" not in block and "corrections:" not in block:
         parents = "bridges:\n  up:\n    addresses: [centre.example:1883]\n    topics:\n"
         return parents + indent(block.removeprefix("topics:\n"), "    ")
     if block.startswith("proxy:"):
@@ -42,7 +42,8 @@ def write_site(folder, blocks):
         (folder / name).write_text(shipped_text(name), "utf-8")
     (folder / "conf.d").mkdir(exist_ok=True)
     for number, block in enumerate(blocks):
-        (folder / "conf.d" / f"{number:02}.yaml").write_text(with_parent_keys(block), "utf-8")
+        place = "zz-other" if "log: other" in block else f"{number:02}"  # a guide puts this entry last
+        (folder / "conf.d" / f"{place}.yaml").write_text(with_parent_keys(block), "utf-8")
         for name in re.findall(r"\{file: ([\w.-]+)\}", block):
             (folder / name).touch(0o600)
             (folder / name).write_text(name * 4)
