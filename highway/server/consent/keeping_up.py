@@ -1,7 +1,7 @@
 """Whether a running bridge or sink has a backlog, or only the messages that any busy one has on their way."""
 
-from highway.bridge.bridge import Bridge
 from highway.forwarding.forwarder import Forwarder
+lazy from highway.bridge.bridge import Bridge
 
 KEEPING_UP_S = 5.0  # a connected reader with no older message has no backlog, or a busy one could never be removed
 

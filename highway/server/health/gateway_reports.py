@@ -5,10 +5,10 @@ Owner: the event loop.
 
 from collections.abc import Iterable, Sequence
 
-from highway.bridge.bridge import Bridge
-from highway.bridge.health_alarms import Report
 from highway.foundations.log_lines import printable
 from highway.foundations.shortening import shortened_at_word
+lazy from highway.bridge.bridge import Bridge
+lazy from highway.bridge.health_alarms import Report
 
 from .finding import HealthFinding
 from .problems import HealthProblem

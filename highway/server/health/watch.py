@@ -5,10 +5,10 @@ import socket
 from collections.abc import Callable, Hashable
 from functools import partial
 
-from highway.bridge.bridge import Bridge
 from highway.errors import StorageError
 from highway.server.reloader import Reloader
 from highway.tasks import Regular
+lazy from highway.bridge.bridge import Bridge
 
 from .finding import HealthFinding
 from .findings import Health

@@ -7,13 +7,11 @@ from itertools import islice
 from typing import Any
 
 from aiohttp import web
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
-from prometheus_client.exposition import choose_encoder
-from prometheus_client.metrics_core import Metric as Family
-from prometheus_client.registry import Collector
-from prometheus_client.utils import floatToGoString
+lazy from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
+lazy from prometheus_client.exposition import choose_encoder
+lazy from prometheus_client.metrics_core import Metric as Family
+lazy from prometheus_client.utils import floatToGoString
 
-from highway.bridge.bridge import Bridge
 from highway.broker import Broker
 from highway.broker.delivery.groups.cursor import GroupCursor
 from highway.broker.logs.cursor import Cursor
@@ -29,6 +27,7 @@ from highway.server.http.api import Api
 from highway.server.http.openapi import PLAIN_TEXT, operation
 from highway.server.reloader import Reloader
 from highway.storage import LogTotals
+lazy from highway.bridge.bridge import Bridge
 
 # Nothing increments `counters.limited` for these limits, so the metric `limited_total` has no series for them.
 _UNCOUNTED = {
@@ -38,7 +37,6 @@ _UNCOUNTED = {
     "will_grace",
     "write_buffer",
 }
-_FAMILIES = {COUNTER: CounterMetricFamily, HISTOGRAM: HistogramMetricFamily}
 # Clients choose the names of unnamed groups, so their series are limited. The table of metrics repeats these numbers.
 MAX_UNNAMED_GROUPS = 100
 MAX_GROUP_BYTES = 256
@@ -66,25 +64,31 @@ async def metrics(api: Api, request: web.Request) -> web.Response:
     values |= _histories(api.reloader.histories.status())
     values["value_alarms"] = api.monitor.values.counts()
     feeds, counts = dict(broker.logs.feeds), dict(broker.logs.counts)
-    encode, content_type = choose_encoder(request.headers.get("Accept", ""))
+    accepted = request.headers.get("Accept", "")
 
-    def encoded() -> bytes:
-        """Add the metrics of the logs and encode the scrape. Runs in a thread, as there may be thousands of logs."""
-        return encode(_Scrape(values | _logs(feeds, counts, totals)))
+    def encoded() -> tuple[bytes, str]:
+        """Add the metrics of the logs and encode the scrape, and return it with its content type.
 
-    return web.Response(body=await asyncio.to_thread(encoded), headers={"Content-Type": content_type})
+        Runs in a thread, as there may be thousands of logs, and the first scrape imports `prometheus_client`.
+        """
+        encode, content_type = choose_encoder(accepted)
+        return encode(_Scrape(values | _logs(feeds, counts, totals))), content_type
+
+    body, content_type = await asyncio.to_thread(encoded)
+    return web.Response(body=body, headers={"Content-Type": content_type})
 
 
-class _Scrape(Collector):
+class _Scrape:
     """The values of one scrape, by their names in `METRICS`. A labelled metric is a dict by label or label tuple."""
 
     def __init__(self, values: dict[str, Any]) -> None:
         self._values = values
 
     def collect(self) -> Iterator[Family]:
+        families = {COUNTER: CounterMetricFamily, HISTOGRAM: HistogramMetricFamily}
         values = dict(self._values)
         for name, metric in METRICS.items():
-            family_of = _FAMILIES.get(metric.kind, GaugeMetricFamily)
+            family_of = families.get(metric.kind, GaugeMetricFamily)
             family: Any = family_of(metric.full_name.removesuffix("_total"), metric.help, labels=metric.labels)
             found = values.pop(name, {})  # some metrics exist only for the other storage engine
             for label, value in found.items() if isinstance(found, dict) else [("", found)]:

@@ -14,7 +14,7 @@ from highway.server.http.authorisation import require_unix_socket
 from highway.server.http.openapi import json_of, operation
 from highway.server.http.problems import Problem
 from highway.sinks.sink import TargetError
-from highway.sinks.unpack.trial import try_unpacking
+lazy from highway.sinks.unpack.trial import try_unpacking
 
 _BODY = {"application/json": {"schema": {"type": "object", "description": "`topics` and `unpack` of the sink"}}}
 
