@@ -7,6 +7,7 @@ import sys
 from itertools import chain
 from types import FrameType, FunctionType, GeneratorType
 
+import highway.bridge.bridge  # noqa: F401  an import leaves garbage once, and the first bridge or sink would cause it
 from highway.cli.main import run
 from highway.server.garbage_collector import Collector
 
