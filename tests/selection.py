@@ -65,8 +65,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Func
             cases = list(group)
             for case in Random(f"{FIRST_SEED} {name}").sample(cases, len(cases) * 2 // 3):
                 case.add_marker("weekly")
-        config.hook.pytest_deselected(items=[item for item in items if not is_in(part, item)])
-        items[:] = [item for item in items if is_in(part, item)]
+        left_out = {item for item in items if not is_in(part, item)}
+        config.hook.pytest_deselected(items=list(left_out))
+        items[:] = [item for item in items if item not in left_out]
 
 
 def is_in(part: str, item: pytest.Function) -> bool:
