@@ -115,6 +115,19 @@ def test_a_first_history_warns_of_the_readings_that_stay_in_another_log(site, ho
     assert getattr(site, how)(LONG_LAB, PLAIN) == []
 
 
+@pytest.mark.slow
+def test_the_advice_for_readings_in_other_keeps_its_limits(site):
+    site.restart()
+    site.publish("room/lab", [{"n": 1}])
+    before = site.storage.logs["other"].settings
+    (warning,) = site.reload(LONG_LAB)
+    assert site.reload(LONG_LAB, yaml.safe_load(warning.partition("last topic entry: ")[2])) == []
+    after = site.storage.logs["other"].settings
+    assert (after.retention_ms, after.retention_bytes) == (before.retention_ms, before.retention_bytes)
+    site.pass_days(100)
+    assert [point["value"] for point in site.get("history?topic=room/lab&field=n&from=earliest")] == [1]
+
+
 def test_a_diff_counts_a_single_path_as_one_entry():
     entries = (ROOMS | {"fields": {"temp": {"path": path}}} for path in ("temperature", ["temperature", "t"]))
     old, new = (Source(values={"topics": [entry]}, environ={}).load() for entry in entries)

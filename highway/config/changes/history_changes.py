@@ -175,8 +175,17 @@ class _Comparison:
             if new_log in new.limits and not is_copied and self._is_stored(move):
                 yield (
                     f"topics.{new_log}: its history gets only new readings of {topics}; any that log {old_log} has stay "
-                    "there, and expire with their messages; to keep them, give that log's entry `history` too"
+                    f"there, and expire with their messages; to keep them, {self._advice_to_keep(old_log)}"
                 )
+
+    def _advice_to_keep(self, log: str) -> str:
+        entry = self._settings.file.topics[-1]
+        if (log, entry.log) != (OTHER_LOG, OTHER_LOG) or not entry.has_built_in_retention:
+            return "give that log's entry `history` too"
+        # Without its limits, a written entry would keep messages for only seven days.
+        limits = entry.model_dump(include={"retention", "retention_bytes"})
+        keys = ", ".join(f"{key}: {value}" for key, value in limits.items())
+        return f'make this the last topic entry: {{topic: "#", log: {OTHER_LOG}, history: 10y, {keys}}}'
 
     def lower_limits(self) -> Iterator[str]:
         """Yield a warning for each lowered history limit, even if it deletes no readings yet."""
