@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from highway.broker.core import Core, Puts
 from highway.broker.settings import TopicEntry
+from highway.descriptions import entry_of
 from highway.foundations.log_lines import about
 from highway.foundations.stored_keys import ENTRIES
 from highway.storage import Log
@@ -43,12 +44,12 @@ class Delays:
         spans: dict[str, list[list[int]]] = {}
         if stored is not None:
             before, spans = json.loads(stored)
-        heads = {_head(name) for name in core.storage.logs}
+        heads = {entry_of(name) for name in core.storage.logs}
         self._of_entry: dict[str, int] = {head: ms for head, ms in before.items() if head in heads} | configured
         self._earlier: dict[str, list[Span]] = {}
         for name, log in core.storage.logs.items():
             found = [Span(*span) for span in spans.get(name, ())]
-            last_delay_ms = _AS_LOG if stored is None and self.of(log) else before.get(_head(name), 0)
+            last_delay_ms = _AS_LOG if stored is None and self.of(log) else before.get(entry_of(name), 0)
             if last_delay_ms != self.of(log) and log.last_ms:
                 found.append(Span(log.log_end_offset, last_delay_ms, log.last_ms))
             longest_ms = max([self.of(log), *(span.delay_ms for span in found)])
@@ -57,7 +58,7 @@ class Delays:
 
     def of(self, log: Log) -> int:
         """Return the delay in ms that applies to new messages of a log."""
-        return self._of_entry.get(_head(log.name), 0)
+        return self._of_entry.get(entry_of(log.name), 0)
 
     def earlier(self, log: Log) -> Sequence[Span]:
         """Return the spans of a log that were stored with an earlier delay and may still affect delivery."""
@@ -69,7 +70,7 @@ class Delays:
 
         An entry with a log in `open_logs` keeps its old delay until a restart.
         """
-        in_use = set(map(_head, open_logs))
+        in_use = set(map(entry_of, open_logs))
         for entry in entries:
             if entry.log not in in_use:
                 self._of_entry[entry.log] = entry.delay_ms
@@ -77,8 +78,3 @@ class Delays:
                 logger.warning("the new delay takes effect after a restart", extra=about(log=entry.log))
         value = json.dumps([{head: ms for head, ms in self._of_entry.items() if ms}, self._earlier]).encode()
         return [] if value == self._core.storage.meta.get(KEY) else [(KEY, value)]
-
-
-def _head(log: str) -> str:
-    """Return the log name without its topic, for example "cold" for "cold/box/1"."""
-    return log.partition("/")[0]

@@ -20,6 +20,7 @@ from highway.broker.mailboxes.command import Outcome
 from highway.broker.operations.groups import group_summary
 from highway.config.problems import render_path
 from highway.config.schema import LimitsSection
+from highway.descriptions import entry_of
 from highway.foundations.turns import Turns, in_turns
 from highway.metrics import METRICS, Histogram
 from highway.metrics.table import COUNTER, HISTOGRAM
@@ -137,7 +138,7 @@ async def _subscribers(broker: Broker) -> dict[str, Any]:
     turns = Turns()
     for name, feed in list(broker.logs.feeds.items()):
         await turns.give_way()
-        entry = entry_of(name)
+        entry = entry_of(name)  # the logs of a `per_topic` entry share one label, as there may be a million
         lag.setdefault(entry, 0)
         async for cursors in turns.parts_of(feed.cursors):
             for cursor in cursors:
@@ -264,8 +265,3 @@ def _logs(feeds: dict[str, Feed], counts: dict[str, Counts], totals: dict[str, L
         for qos, received in enumerate(count.received):
             found["publish_received_total"][str(qos), entry] = received
     return found
-
-
-def entry_of(log: str) -> str:
-    """Return the label of a log. All logs of a `per_topic` entry share one label, as there may be a million of them."""
-    return log.partition("/")[0]
