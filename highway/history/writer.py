@@ -9,7 +9,7 @@ Owner: the event loop.
 import asyncio
 import logging
 from bisect import bisect_left
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import aclosing
 from functools import partial
 
@@ -28,7 +28,7 @@ from highway.readings.decoding import as_columns
 from highway.readings.marks import MARK_TOPIC, Mark, Span, Summary, time_keys_of
 from highway.readings.skipped_messages import record_skipped
 from highway.storage import CORRUPTION, SAFE, Columns, LogSettings, skip_gaps
-from highway.storage_access.callbacks import result_of, scan, time_at
+from highway.storage_access.callbacks import called_back, result_of, scan, time_at
 
 from .ends import read_end
 from .progress import listed_spans, lost_between, with_cancelled
@@ -320,7 +320,7 @@ class Writer:
         if not storage.cluster.leads:  # the leader writes, because it also applies retention, which needs `needed_from`
             return False
         await self._synced()  # a failed attempt may have left appends in flight
-        await _called_back(storage.when_current)
+        await called_back(storage.when_current)
         await self.follow()
         return True
 
@@ -437,7 +437,7 @@ class Writer:
         """Append blocks as one frame. Return the number of readings lost because the frame is too large, normally 0."""
         storage = self._core.storage
         if storage.is_behind:
-            await _called_back(storage.when_caught_up)
+            await called_back(storage.when_caught_up)
         try:
             if topics:
                 self.history.append(topics, [0] * len(topics), [b""] * len(topics), payloads)
@@ -457,9 +457,3 @@ class Writer:
 
     async def _synced(self) -> None:
         await result_of(partial(self._core.storage.after, SAFE))
-
-
-async def _called_back(call: Callable[[Callable[[], None]], None]) -> None:
-    event = asyncio.Event()
-    call(event.set)
-    await event.wait()

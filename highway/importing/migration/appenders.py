@@ -1,13 +1,12 @@
 """Append copied batches to a log of the target. All methods raise StorageError."""
 
-import asyncio
 from functools import partial
 
 from highway.errors import StorageError
 from highway.foundations import coroutines
 from highway.storage import Engine, RecordBatch, Storage
 from highway.storage.segment.records import SparseBatch
-from highway.storage_access.callbacks import result_of
+from highway.storage_access.callbacks import called_back, result_of
 
 from .engines import store
 
@@ -71,9 +70,7 @@ class _DirectoryAppender(Appender):
             self._segment_first_ms = batch.base_ms
             await self.sync()
             await self._drain()
-            is_rolled = asyncio.Event()
-            self._log.drainer.roll(is_rolled.set)
-            await is_rolled.wait()
+            await called_back(self._log.drainer.roll)
 
     async def _drain(self) -> None:
         """Wait until all appended batches are in segments."""
