@@ -5,8 +5,9 @@ import random
 import pytest
 
 from highway.exporting.csv_text import encode_columns, encode_rows
-from highway.exporting.rows import columns_of, decoder_of
+from highway.exporting.rows import columns_of
 from highway.foundations.log_lines import rfc3339
+from highway.readings.decoding import COMMIT_TIME, Decoder
 
 
 @pytest.mark.slow
@@ -21,4 +22,4 @@ def test_times_within_one_second_keep_their_milliseconds():
     rng = random.Random(0)
     times = [base + rng.randrange(-2000, 2000) for base in (0, 1_800_000_000_000) for _ in range(50)]
     records = [(0, 0, time_ms, b"a", b"", b"") for time_ms in times]
-    assert columns_of(records, decoder_of(()))["time"] == list(map(rfc3339, times))
+    assert columns_of(records, Decoder(time_field=COMMIT_TIME))["time"] == list(map(rfc3339, times))
