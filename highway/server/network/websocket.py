@@ -13,7 +13,6 @@ A web framework would instead need a task for each connection and an await for e
 Owner: the event loop.
 """
 
-import logging
 import re
 from http import HTTPStatus
 
@@ -41,8 +40,6 @@ from .proxies import ProxyHeaderError, forwarded_client
 from .request_headers import HEADER_TOO_LARGE, HandshakeFilter
 from .transport import Transport
 from .websocket_frames import MAX_FRAME_BYTES, FrameCutter
-
-logger = logging.getLogger("highway.server")
 
 # An Origin is logged only if it has this form.
 _SITE = re.compile(r"null|[a-z][a-z\d+.-]{0,40}://[\w.:\[\]-]{0,260}/?", re.IGNORECASE)
