@@ -42,7 +42,7 @@ def with_earlier_keys(
         if log is not None and history_log_of(name) in storage.logs:
             stored = range(log.log_start_offset, log.log_end_offset)
             after[name] = description.replacing(before.get(name, UNDESCRIBED), stored)
-    return after
+    return linked(after)
 
 
 def with_stored_edits(storage: Engine, in_force: Mapping[str, Description]) -> dict[str, Description]:
@@ -56,7 +56,7 @@ def with_stored_edits(storage: Engine, in_force: Mapping[str, Description]) -> d
         value = storage.meta.get(DESCRIPTION + name.encode()) if history_log_of(name) in storage.logs else None
         if value is not None and (stored := _decode(value)).time_keys == description.time_keys:
             agreed[name] = description._replace(earlier=stored.earlier)
-    return agreed
+    return linked(agreed)
 
 
 def description_puts(state: KeyValues, descriptions: Mapping[str, Description]) -> list[tuple[bytes, bytes]]:

@@ -44,3 +44,18 @@ def test_the_history_of_other_gets_the_times_of_a_late_entry(site, apply):  # no
         assert [(one["time"] // 1000, one["value"]) for one in points] == [(NOW_S - 7200, 0.1), (NOW_S - 3600, 0.2)]
         assert values(site, "tank/1")["level"] == 0.2
     assert site.storage.logs["other"].log_start_offset == 1
+
+
+@pytest.mark.parametrize("apply", ["reload", "restart"])
+def test_the_history_of_other_keeps_its_times_when_the_firmware_renames_the_timestamp(site, apply):  # noqa: F811
+    other = {"topic": "#", "log": "other", **KEPT}
+    site.restart(other)
+    site.publish("tank/1", [{"ts": NOW_S - 7200, "level": 1}])
+    site.reload(TANKS, other)
+    site.publish("tank/1", [{"ts": NOW_S - 3600, "level": 2}])
+    site.pass_days(0)
+    getattr(site, apply)({**TANKS, "time_field": "at"}, other)
+    for days in 0, 3:
+        site.pass_days(days)
+        points = site.get("history?topic=tank/1&field=level&points=all&from=earliest")
+        assert [one["time"] // 1000 for one in points] == [NOW_S - 7200, NOW_S - 3600]

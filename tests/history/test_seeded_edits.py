@@ -1,6 +1,7 @@
 """Random edits, by reload and by restart: no reading disappears or changes its time without a warning beforehand.
 
-The model is an operator who expects less of a history only after a warning.
+The model is an operator who expects less of a history only after a warning. A reading that has had its arrival time
+needs no warning to get the timestamp that its topic's entry names.
 """
 
 import random
@@ -26,6 +27,8 @@ class Reading:
     log: str
     day: int  # on which it was published
     kept_days: int  # as far as the operator knows
+    topic: str
+    content: dict
     held_until: int = 0
     is_pending: bool = True  # it may be in no block yet
     time: str | None = None
@@ -56,7 +59,7 @@ class Run:
                 self.serial += 1
                 contents.append({"n": self.serial} | {key: 1_500_000_000 + self.rng.randrange(10**8) for key in keys})
                 log = entry_of(self.entries, topic)["log"]
-                self.readings[self.serial] = Reading(log, self.day, self.kept_days[topic])
+                self.readings[self.serial] = Reading(log, self.day, self.kept_days[topic], topic, contents[-1])
             self.site.publish(topic, contents)
 
     def wait(self):
@@ -108,6 +111,12 @@ class Run:
         if consents:
             reading.held_until = 0
 
+    def is_described_late(self, reading, time_ms):
+        entry = entry_of(self.entries, reading.topic)
+        had_timestamp = reading.time // 1000 in reading.content.values()
+        is_elsewhere = entry["log"] != reading.log
+        return is_elsewhere and not had_timestamp and time_ms == 1000 * reading.content.get(entry.get("time_field"), 0)
+
     def check(self):
         times = self.site.times()
         for serial, reading in list(self.readings.items()):
@@ -115,7 +124,8 @@ class Run:
                 assert self.day >= reading.end_day, (serial, reading)
                 del self.readings[serial]
                 continue
-            assert reading.time in (None, times[serial]) or reading.may_be_redated, (serial, reading)
+            is_expected = reading.time in (None, times[serial]) or self.is_described_late(reading, times[serial])
+            assert is_expected or reading.may_be_redated, (serial, reading)
             reading.time = times[serial]
 
 

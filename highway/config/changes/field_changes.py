@@ -1,4 +1,4 @@
-"""Compares how a former log and the present entry describe the fields of a topic."""
+"""Compares how a former log and the present entry describe a topic."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -6,7 +6,7 @@ from typing import Any
 from highway.config.topics.corrections import CorrectedField, as_correction
 from highway.descriptions import NOTHING_VALID, DescribedField, Description
 from highway.mqtt.topics import intersection
-from highway.readings.variants import at, of_topic
+from highway.readings.variants import at, of_topic, typical_topic
 
 
 def unapplied_keys(
@@ -18,7 +18,7 @@ def unapplied_keys(
     """
     corrected = (intersection(one.topic_filter.encode(), topics.encode()) for one in present.corrections)
     for part in dict.fromkeys(filter(None, [topics.encode(), *corrected])):
-        typical = part.replace(b"+", b"\0").replace(b"#", b"\0")  # a name that no narrower filter matches
+        typical = typical_topic(part)
         applied, wanted = of_topic(former, typical), of_topic(present, typical)
         # The former log may well have corrections for its past that the present entry lacks.
         times = {left_ms, *(min(one.period[0], left_ms) for one in wanted.corrections)}
@@ -29,6 +29,15 @@ def unapplied_keys(
             special = {"topic": part.decode(), "fields": fields}
             general: dict[str, Any] = special | {"fields": {field.name: {} for field in applied.fields}}
             yield part.decode(), as_correction(special, general) if can_correct and not wanted.corrections else None
+
+
+def redated_filters(before: Description, after: Description) -> Iterator[str]:
+    """Yield the filters whose readings in a log have had the time keys of another entry, and now get others."""
+    for topic_filter, _, _ in before.successors if before.borrows_time_keys else ():
+        topic = typical_topic(topic_filter.encode())
+        keys = of_topic(before, topic).time_keys
+        if any(keys) and keys != of_topic(after, topic).time_keys:
+            yield topic_filter
 
 
 def _other_keys(applied: Description, wanted: Description) -> dict[str, dict[str, Any]]:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from highway.broker.history_logs import history_log_of
 from highway.clock import SystemClock
-from highway.config.changes.field_changes import unapplied_keys
+from highway.config.changes.field_changes import redated_filters, unapplied_keys
 from highway.config.changes.topic_moves import NO_LOG, Move, Route, by_new_log, left_topics
 from highway.config.last_run import descriptions_after, targets_of
 from highway.config.settings import Settings
@@ -87,6 +87,7 @@ def history_warnings(old: HistoryRules, new: Settings, stored: StoredHistories |
         *comparison.lower_limits(),
         *comparison.unapplied_fields(),
         *comparison.changed_timestamps(),
+        *comparison.changed_timestamps_in_former_logs(),
         *comparison.moved_points(),
     ]
     return list(dict.fromkeys(warnings))
@@ -107,6 +108,11 @@ class _Comparison:
         earlier = self._stored.routes
         left_ms = {move: end_ms for routes, end_ms in earlier for move in left_topics(routes, self._new.routes)}
         return left_ms | dict.fromkeys(self._moves, SystemClock().now_ms())
+
+    @cached_property
+    def _described(self) -> dict[str, Description]:
+        """The description of every log after the edit, even of those that no entry names."""
+        return descriptions_after({**self._stored.descriptions, **self._old.descriptions}, self._settings)
 
     def _is_stored(self, move: Move) -> bool:
         """Return whether a move's former log, or its history, may have one of the topics that move."""
@@ -207,10 +213,9 @@ class _Comparison:
         edited |= {move.new_log for move in self._moves}
         if not edited:
             return
-        described = descriptions_after({**self._stored.descriptions, **old.descriptions}, self._settings)
         for move, left_ms in self._all_moves.items():
             _, old_log, new_log = move
-            present, former = new.description_of(new_log), described.get(old_log, UNDESCRIBED)
+            present, former = new.description_of(new_log), self._described.get(old_log, UNDESCRIBED)
             if new_log not in edited or not (present.corrections or self._has_readings(old_log)):
                 continue
             for topics, correction in unapplied_keys(move.topics, former, present, left_ms):
@@ -240,6 +245,17 @@ class _Comparison:
                     f"topics.{log}: the new time keys also apply to stored messages in which they find a timestamp or "
                     "a list, so their readings may be re-dated"
                 )
+
+    def changed_timestamps_in_former_logs(self) -> Iterator[str]:
+        """Yield a warning for moved topics whose earlier readings lose the time keys that they had from their entry."""
+        for log in (log for log in sorted(self._stored.logs) if self._last_description(log).borrows_time_keys):
+            for topics in redated_filters(self._last_description(log), self._described.get(log, UNDESCRIBED)):
+                names = self._stored.topics.setdefault(log, None)
+                if names is None or topics.startswith("$") or any(matches(topics.encode(), name) for name in names):
+                    yield (
+                        f"topics.{log}: its stored readings of {topics} have the time keys of those topics' entry, so "
+                        "they may be re-dated; to undo that, restore the keys before retention deletes the messages"
+                    )
 
     def moved_points(self) -> Iterator[str]:
         """Yield a warning for topics that an InfluxDB sink, which names measurements after logs, writes elsewhere."""
