@@ -21,6 +21,7 @@ from tests.alarms import plant
 from tests.bridge import gateway_outages, twin_subscriber
 from tests.bridge.topologies import runs as topologies
 from tests.broker.model import runs as delivery
+from tests.history.changing_site import runs as changing_site
 from tests.history.reports import runs as reports
 from tests.server.edits import runs as edits
 from tests.server.edits.ledger import runs as edits_ledger
@@ -35,6 +36,7 @@ KINDS = {
     "untuned": partial(delivery.failure_of, "untuned"),
     "untuned-cluster": partial(delivery.failure_of, "untuned-cluster"),
     "alarms": plant.failure_of,
+    "changes": changing_site.failure_of,
     "disk": worn_disk.failure_of,
     "edits": edits.failure_of,
     "edits-ledger": edits_ledger.failure_of,
