@@ -87,3 +87,19 @@ def test_a_held_value_in_a_bad_period_fires_nothing(site):
     site.reload(probes({"from": moment(site.yesterday_ms), "fields": {"temp": {"valid": False}}}, **keys))
     assert told(site, 900) == []
     assert shown(site, site.polled, "cold/1") == {("cold/1", "temp"): (None, False)}
+
+
+@by_reload_and_restart
+@pytest.mark.parametrize(
+    ("own", "limit", "expected"),
+    [({"scale": 10}, 10, []), ({"unit": "K"}, 5, []), ({"unit": "°C", "scale": 0.01}, 5, [9])],
+)
+def test_a_held_value_in_a_former_log_keeps_its_scale_and_unit(site, apply, own, limit, expected):
+    general = probes(alarm={"above": 10}, field={"scale": 0.1, "unit": "°C"}, only_changes=True)
+    site.reload(general)
+    site.send("cold/1", {"temp": 90})
+    assert told(site) == []
+    alarm = {"above": limit}
+    apply(site, {**probes(alarm=alarm, field=own, only_changes=True), "topic": "cold/1", "log": "own"}, general)
+    assert [value for _, _, value in told(site)] == expected
+    assert shown(site, site.polled, "cold/1") == {("cold/1", "temp"): (9, True)}

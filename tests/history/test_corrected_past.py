@@ -59,3 +59,25 @@ def test_the_history_of_other_keeps_its_times_when_the_firmware_renames_the_time
         site.pass_days(days)
         points = site.get("history?topic=tank/1&field=level&points=all&from=earliest")
         assert [one["time"] // 1000 for one in points] == [NOW_S - 7200, NOW_S - 3600]
+
+
+def test_a_former_log_without_messages_can_get_its_entry_back(site):  # noqa: F811
+    site.restart({**TANKS, "fields": ["level"]})
+    site.publish("tank/1", [{"ts": NOW_S, "level": 1}])
+    renamed = {**TANKS, "log": "new", "fields": ["level"]}
+    site.reload(renamed)
+    site.pass_days(3)
+    site.restart(renamed)
+    site.reload({**TANKS, "topic": "unused/tanks", "fields": {"level": {"scale": 100}}}, renamed)
+    assert values(site, "tank/1") == {"level": 100}
+
+
+def test_the_last_value_in_a_history_is_newer_than_a_message_in_other(site):  # noqa: F811
+    site.restart()
+    site.publish("tank/1", [{"ts": NOW_S - 60, "level": 1}])
+    site.reload({**TANKS, "fields": ["level"]})
+    site.publish("tank/1", [{"ts": NOW_S, "level": 2}])
+    site.pass_days(3)
+    assert values(site, "tank/1") == {"level": 2}
+    site.restart({**TANKS, "log": "new", "fields": ["level"]})
+    assert values(site, "tank/1") == {"level": 2}

@@ -29,7 +29,7 @@ def last_level(*spans):
                 await site.write_all()
             (feed,) = site.broker.logs.holding([TOPIC])
             history = OffsetPart(backwards.SearchSource(feed, is_history=True))
-            search = HeldSearch(LastValues(site.description, END_OF_TIME_MS), [history])
+            search = HeldSearch(LastValues(site.description, END_OF_TIME_MS), feed.log.name, [history])
             await site.finish(complete(site, search))
             return search.last.fields["level"]
 

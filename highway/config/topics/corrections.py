@@ -176,10 +176,10 @@ def _misfit(name: str, keys: CorrectedField, entry: CorrectedKeys) -> str | None
 def _check_order(
     document: Document, path: KeyPath, correction: Correction, earlier: list[tuple[KeyPath, Correction]]
 ) -> None:
-    """Refuse a key that an earlier item always decides, as if a second calibration is added below the first."""
+    """Refuse a key that an earlier item always gives another value, as if a second calibration is added below the first."""
     covering = [(other_path, dict(other.keys)) for other_path, other in earlier if _covers(other, correction)]
-    for key, _ in correction.keys:
-        if first := next((other_path for other_path, keys in covering if key in keys), None):
+    for key, value in correction.keys:
+        if first := next((other_path for other_path, keys in covering if keys.get(key, value) != value), None):
             text = f"never applies, because the first match decides, and that is at {document.mark_of((*first, key))}"
             document.add((*path, key), f"{text}; move this item above that one, or end that one with `until`")
 

@@ -49,7 +49,9 @@ def key_of_log(name: str) -> str:
 
 
 async def _deletions(storage: Engine, changed: Sequence[LogSettings], max_bytes: int | None) -> dict[str, Deletion]:
-    return await result_of(partial(storage.plan_retention, changed, only_new=True, max_bytes=max_bytes))
+    planned = partial(storage.plan_retention, changed, only_new=True, max_bytes=max_bytes)
+    found: dict[str, Deletion] = await result_of(planned)
+    return {name: deletion for name, deletion in found.items() if deletion.from_offset < deletion.to_offset}
 
 
 async def _expired_beside_newer(

@@ -98,6 +98,11 @@ def test_an_item_that_can_never_apply_is_refused(load, first):
     assert temp_at(load(with_items(*reversed(items))), "st1", 2027, 3, 2)[2] == 2
 
 
+def test_a_bad_period_may_lie_within_another(load):
+    items = (f"{{from: 2027-01-0{day}, until: 2027-01-09, fields: {{temp: {{valid: false}}}}}}" for day in (1, 2))
+    assert not load(with_items(*items)).warnings
+
+
 def test_a_topic_outside_the_entry_gets_a_warning(load):
     (warning,) = load(with_items("{topic: road/st1/wether, fields: {temp: {add: 1}}}")).warnings
     assert re.search(r"c\.yaml:13:.*outside the entry's topics", warning)
