@@ -103,3 +103,13 @@ def test_a_held_value_in_a_former_log_keeps_its_scale_and_unit(site, apply, own,
     apply(site, {**probes(alarm=alarm, field=own, only_changes=True), "topic": "cold/1", "log": "own"}, general)
     assert [value for _, _, value in told(site)] == expected
     assert shown(site, site.polled, "cold/1") == {("cold/1", "temp"): (9, True)}
+
+
+def test_a_correction_of_another_period_leaves_a_held_sample_alone(site):
+    site.reload(probes(only_changes=True))
+    site.send("cold/1", {"temp": 5})
+    assert told(site) == []
+    site.harness.broker.logs.holding = lambda _: set()  # as if the message had expired
+    bad = {"until": moment(site.yesterday_ms), "fields": {"temp": {"valid": False}}}
+    site.reload(probes(bad, alarm={"below": 6}, only_changes=True))
+    assert told(site) == [("cold/1", "below", 5)]

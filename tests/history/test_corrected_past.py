@@ -4,6 +4,7 @@ import time
 
 import pytest
 
+from tests.harness.http import request
 from tests.history.edited_site import site  # noqa: F401  a fixture
 
 pytestmark = pytest.mark.slow
@@ -81,3 +82,33 @@ def test_the_last_value_in_a_history_is_newer_than_a_message_in_other(site):  # 
     assert values(site, "tank/1") == {"level": 2}
     site.restart({**TANKS, "log": "new", "fields": ["level"]})
     assert values(site, "tank/1") == {"level": 2}
+
+
+def test_an_edit_takes_no_older_message_in_other_for_a_held_value_that_has_expired(site):  # noqa: F811
+    def tanks(*corrections):
+        fields = {"level": {"alarm": {"above": 100}}}
+        return {
+            "topic": "tank/+",
+            "retention": "1d",
+            "only_changes": True,
+            "fields": fields,
+            "corrections": list(corrections),
+        }
+
+    def has_alarm():
+        return bool(request(site.files.data / "admin.sock", "/api/v1/alarms").json()["alarms"])
+
+    site.restart()
+    site.publish("tank/1", [{"level": 120}])
+    site.pass_days(1)
+    site.reload(tanks())
+    epochs = site.reloader.bridges.monitor.values._epochs
+    site.publish("tank/1", [{"level": 130}])
+    site.wait_until(lambda: has_alarm() and len(epochs.all) == 1)
+    site.publish("tank/1", [{"level": 90}])
+    site.wait_until(lambda: not has_alarm())
+    site.pass_days(3)
+    site.reload(tanks({"topic": "tank/1", "fields": {"level": {"add": 1}}}))
+    site.wait_until(lambda: len(epochs.all) == 1)
+    assert not site.get("values?topic=tank/1")["pending"]
+    assert not site.get("alarms")["alarms"]

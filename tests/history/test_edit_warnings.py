@@ -121,11 +121,24 @@ def test_the_advice_for_readings_in_other_keeps_its_limits(site):
     site.publish("room/lab", [{"n": 1}])
     before = site.storage.logs["other"].settings
     (warning,) = site.reload(LONG_LAB)
-    assert site.reload(LONG_LAB, yaml.safe_load(warning.partition("last topic entry: ")[2])) == []
+    assert site.reload(LONG_LAB, yaml.safe_load(warning.partition("conf.d: ")[2])) == []
     after = site.storage.logs["other"].settings
     assert (after.retention_ms, after.retention_bytes) == (before.retention_ms, before.retention_bytes)
     site.pass_days(100)
     assert [point["value"] for point in site.get("history?topic=room/lab&field=n&from=earliest")] == [1]
+
+
+@pytest.mark.slow
+def test_a_probe_with_its_own_entry_is_told_of_the_corrections_that_its_first_readings_lose(site):
+    other = {"topic": "#", "log": "other", "history": "10y"}
+    site.restart(other)
+    site.publish("room/lab", [{"n": 1}])
+    site.reload(COUNTED | BAD_WEEK, other)
+    lab = COUNTED | LONG_LAB
+    (warning,) = site.diff(lab, COUNTED | BAD_WEEK, other).warnings
+    assert "room/lab has in log other, without the `corrections` of rooms" in warning
+    assert not site.diff(lab | BAD_WEEK, COUNTED | BAD_WEEK, other).warnings
+    assert not site.diff(lab | {"topic": "room/hall"}, COUNTED | BAD_WEEK, {"topic": "orders/#"}, other).warnings
 
 
 def test_a_diff_counts_a_single_path_as_one_entry():

@@ -18,7 +18,7 @@ from highway.config.last_run import descriptions_after, targets_of
 from highway.config.settings import Settings
 from highway.config.topics.history import HistoryLimits, history_limits
 from highway.config.topics.topic_entries import BUILT_IN_LOGS, OTHER_LOG
-from highway.descriptions import UNDESCRIBED, Description
+from highway.descriptions import ALWAYS, UNDESCRIBED, Description
 from highway.foundations.matching import DOLLAR_TOPICS
 from highway.mqtt.topics import intersection, matches
 
@@ -77,17 +77,19 @@ def some_names(names: Collection[str]) -> str:
 def history_warnings(old: HistoryRules, new: Settings, stored: StoredHistories | None) -> list[str]:
     """Return a warning for each edit that loses or changes readings.
 
-    If `stored` is None, every log of the old configuration is assumed to contain messages.
+    If `stored` is None, every log of the old configuration is assumed to contain messages, but only of its
+    own topics.
     """
     comparison = _Comparison(old, new, stored or StoredHistories(old.descriptions))
     warnings = [
         *(() if stored is None else comparison.missing_entries()),
         *comparison.ended_histories(),
         *comparison.readings_left_behind(),
+        *(() if stored is None else comparison.corrections_left_behind()),
         *comparison.lower_limits(),
         *comparison.unapplied_fields(),
         *comparison.changed_timestamps(),
-        *comparison.changed_timestamps_in_former_logs(),
+        *(() if stored is None else comparison.changed_timestamps_in_former_logs()),
         *comparison.moved_points(),
     ]
     return list(dict.fromkeys(warnings))
@@ -158,7 +160,7 @@ class _Comparison:
             topics, old_log, new_log = move
             if old_log not in old.limits or new_log in new.limits:
                 continue
-            if new_log in _WITHOUT_ENTRY and not self._is_stored(move):
+            if not _WITHOUT_ENTRY.isdisjoint((old_log, new_log)) and not self._is_stored(move):
                 continue  # no sensor has used this part of the former filter
             if new_log == NO_LOG:
                 yield f"topics.{old_log}: topics of {topics} stop getting a history, because no entry matches them"
@@ -181,17 +183,34 @@ class _Comparison:
             if new_log in new.limits and not is_copied and self._is_stored(move):
                 yield (
                     f"topics.{new_log}: its history gets only new readings of {topics}; any that log {old_log} has stay "
-                    f"there, and expire with their messages; to keep them, {self._advice_to_keep(old_log)}"
+                    f"there, and expire with their messages; to keep them, {self._advice_to_keep(old_log, new_log)}"
                 )
 
-    def _advice_to_keep(self, log: str) -> str:
-        entry = self._settings.file.topics[-1]
-        if (log, entry.log) != (OTHER_LOG, OTHER_LOG) or not entry.has_built_in_retention:
+    def _advice_to_keep(self, log: str, new_log: str) -> str:
+        entries = {entry.log: entry for entry in self._settings.file.topics}
+        if log != OTHER_LOG or log not in entries or not entries[log].has_built_in_retention:
             return "give that log's entry `history` too"
         # Without its limits, a written entry would keep messages for only seven days.
-        limits = entry.model_dump(include={"retention", "retention_bytes"})
-        keys = ", ".join(f"{key}: {value}" for key, value in limits.items())
-        return f'make this the last topic entry: {{topic: "#", log: {OTHER_LOG}, history: 10y, {keys}}}'
+        keys = entries[log].model_dump(include={"retention", "retention_bytes"})
+        keys |= entries[new_log].model_dump(include={"history"})
+        written = ", ".join(f"{key}: {value}" for key, value in keys.items())
+        return f'make this the last topic entry, even after those of conf.d: {{topic: "#", log: {log}, {written}}}'
+
+    def corrections_left_behind(self) -> Iterator[str]:
+        """Yield a warning for moved topics whose readings in `other` lose the corrections of their former entry."""
+        for move in self._moves:
+            topics, old_log, new_log = move
+            kept = {one[1:] for one in self._new.description_of(new_log).corrections}
+            dated = (one for one in self._old.description_of(old_log).corrections if one.period != ALWAYS)
+            lost = (
+                intersection(topics.encode(), one.topic_filter.encode() or b"#") for one in dated if one[1:] not in kept
+            )
+            parts = (move._replace(topics=part.decode(), old_log=OTHER_LOG) for part in lost if part)
+            if _WITHOUT_ENTRY.isdisjoint((old_log, new_log)) and any(map(self._is_stored, parts)):
+                yield (
+                    f"topics.{new_log}: it now describes the readings that {topics} has in log {OTHER_LOG}, without the "
+                    f"`corrections` of {old_log}; copy those that still apply"
+                )
 
     def lower_limits(self) -> Iterator[str]:
         """Yield a warning for each lowered history limit, even if it deletes no readings yet."""

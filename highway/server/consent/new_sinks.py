@@ -35,7 +35,7 @@ async def missed_histories(core: Core, edit: Edit, answer: Answer) -> list[str]:
             continue
         filters = frozenset(map(str.encode, sink.topics))
         if any([await _has_own_readings(core, log, filters) for log in logs]):
-            advice = f"to save them for an import, run now: {_query(name, sink, settings.data_dir)}"
+            advice = f"to load them into its target yourself, save them now: {_query(name, sink, settings.data_dir)}"
             warnings.append(f"sinks.{name}: gets no readings that only the history has; {advice}")
     return warnings
 

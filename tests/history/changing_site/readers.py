@@ -68,8 +68,11 @@ class Readers:
 
     def _by_time(self, sensor: Sensor) -> dict[int, Reading]:
         """Return the uploaded readings, oldest first. Without time keys, a reading has the time of its arrival."""
-        is_timed = self._operator.present(sensor).is_timed
-        found = {one.time_ms if is_timed else one.arrival_ms: one for one in sensor.readings if one.arrival_ms}
+        present, stored_by = self._operator.present(sensor), self._operator.stored_by
+        uploaded = (one for one in sensor.readings if one.arrival_ms)
+        found = {
+            one.time_ms if present.is_timed or stored_by[one].is_timed else one.arrival_ms: one for one in uploaded
+        }
         return dict(sorted(found.items()))
 
     def _series(self, sensor: Sensor, name: str) -> reports.Series:
