@@ -1,5 +1,6 @@
 """Find out which messages a history covers, in a running broker."""
 
+from contextlib import aclosing
 from functools import partial
 
 from highway.broker import Broker
@@ -10,7 +11,7 @@ from highway.errors import OffsetError
 from highway.readings.coverage import Coverage, Extent, coverage_of
 from highway.readings.marks import MARK_FILTERS, Mark, last_mark_in
 from highway.storage import Log, RecordBatch
-from highway.storage_access.callbacks import result_of
+from highway.storage_access.callbacks import result_of, scan
 
 
 def feeds_with_history(broker: Broker) -> list[Feed]:
@@ -36,6 +37,16 @@ def coverage_after(mark: Mark | None, core: Core, log: Log, history: Log) -> Cov
 
 def _extent_of(log: Log) -> Extent:
     return Extent(log.log_start_offset, log.gaps)
+
+
+async def topics_in_spans(history: Log, mark: Mark) -> set[bytes]:
+    """Return the topics of the blocks that could be written again. Raises StorageError."""
+    topics: set[bytes] = set()
+    offsets = range(mark.spans[0].first_block if mark.spans else mark.offset, mark.offset)
+    async with aclosing(scan(history, offsets)) as batches:
+        async for batch, _ in batches:
+            topics.update(batch.topics)
+    return topics
 
 
 async def last_mark(history: Log) -> Mark | None:

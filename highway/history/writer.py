@@ -23,6 +23,7 @@ from highway.foundations.stored_keys import HISTORY_MARK
 from highway.foundations.turns import GentleTurns
 from highway.readings.bad_messages import BadMessages, may_be_caused_by_message
 from highway.readings.blocks import head_of
+from highway.readings.borrowed_keys import BorrowedKeys, borrowed_keys
 from highway.readings.coverage import Coverage
 from highway.readings.decoding import as_columns
 from highway.readings.marks import MARK_TOPIC, Mark, Span, Summary, time_keys_of
@@ -33,7 +34,7 @@ from highway.storage_access.callbacks import called_back, result_of, scan, time_
 from .ends import read_end
 from .progress import listed_spans, lost_between, with_cancelled
 from .refill import span_to_refill
-from .running import coverage_after, last_mark
+from .running import coverage_after, last_mark, topics_in_spans
 from .spans import SpanMessages, messages_in_full_span
 
 logger = logging.getLogger("highway.history")
@@ -62,6 +63,12 @@ def longest_wait_ms(*retentions: int | None) -> int:
     return min([_DAY_MS, *(retention_ms // 2 for retention_ms in retentions if retention_ms is not None)])
 
 
+def _noting(blocks: Iterator[tuple[bytes, bytes] | None], topics: set[bytes]) -> Iterator[tuple[bytes, bytes] | None]:
+    for block in blocks:
+        topics.update(block[:1] if block else ())
+        yield block
+
+
 class Writer:
     """Writes the history of one log. In a cluster, only the leader's writer writes; the others just read the marks."""
 
@@ -86,6 +93,7 @@ class Writer:
         # (mark, span): a span to write again, valid only while `mark` is the history's last mark.
         self._refill: tuple[Mark, Span] | None = None
         self._refill_settings: LogSettings | None = None  # the history's settings at the last `_look_for_refill`
+        self._compared: tuple[Mark, BorrowedKeys] | None = None  # what `_keep_blocks` has last compared
         self.final_end: int | None = None  # the offset at which copying stops after `history` was removed; see `ends`
         self.position = 0  # the first message offset that no valid block covers
         self.wanted_end = 0  # messages below this offset are copied without waiting for a full span
@@ -266,6 +274,7 @@ class Writer:
 
     async def write_if_due(self) -> bool:
         """Write the next span if it is due. Return whether the history has a new mark. Raises StorageError."""
+        await self._keep_blocks()
         await self._look_for_refill()
         if self._unrecorded(self.lost) and await self._is_in_charge():
             self._record_loss(self.lost)  # record the loss now, because the next mark may be a day away
@@ -286,6 +295,7 @@ class Writer:
         async with self._one_span:
             if (fault := self._core.storage.fault or self.history.fault) is not None:
                 raise fault.with_traceback(None)
+            await self._keep_blocks()  # the entries may have changed during the wait
             before = self._mark
             self.look()
             self._span_start = self.position
@@ -295,6 +305,23 @@ class Writer:
             finally:
                 self._span_start = None
         return self._mark is not before
+
+    async def _keep_blocks(self) -> None:
+        """After an edit of the time keys that the log borrows, mark its blocks as valid if it concerns none of them."""
+        keys = borrowed_keys(self._core.settings.description_of(self.log.name))
+        mark = self._mark
+        if mark is None or mark.borrowed.checksum == keys.checksum or self._compared == (mark, keys):
+            return
+        if not await self._is_in_charge() or self._mark != mark:
+            return
+        topics = await topics_in_spans(self.history, mark)
+        used = await asyncio.to_thread(keys.used_by, topics, mark.borrowed)
+        if await asyncio.to_thread(used.dates_alike, mark.borrowed, topics) and self._mark == mark:
+            unmarked = range(mark.offset + 1, self.history.log_end_offset)
+            cancelled = with_cancelled(mark.cancelled, unmarked, self.history.log_start_offset)
+            await self._append_mark(mark._replace(cancelled=cancelled, summary=None, borrowed=used))
+            await self.follow()
+        self._compared = mark, keys
 
     async def _look_for_refill(self) -> None:
         """Look for deleted blocks to write again, but only after a start or a change of the history's settings.
@@ -352,7 +379,9 @@ class Writer:
         if messages:
             shift_ms = self._core.time.wall_ms(messages.last_ms) - messages.last_ms
             spans.append(Span(offsets.start, first_block, messages.last_ms, shift_ms))
-        lost += await self._append_blocks(messages.blocks(self._core.time.wall_ms), pace)
+        topics: set[bytes] = set()
+        blocks = messages.blocks(self._core.time.wall_ms)
+        lost += await self._append_blocks(_noting(blocks, topics) if description.borrows_time_keys else blocks, pace)
 
         # Cancel the blocks left by a crash, and the old blocks of rewritten spans.
         unmarked = range(coverage.blocks.stop, first_block)
@@ -360,6 +389,9 @@ class Writer:
         listed = listed_spans(spans, offsets.stop, self.log)
         lost_ms = self._core.time.now_ms() if lost else before.lost_ms
         mark = Mark(offsets.stop, time_keys_of(description), listed, cancelled, before.lost + lost, lost_ms)
+        if description.borrows_time_keys:
+            used = await asyncio.to_thread(borrowed_keys(description).used_by, topics, before.borrowed)
+            mark = mark._replace(borrowed=used)
         self._record_loss(mark.lost)
         if messages.reading_times is not None:
             mark = mark._replace(summary=Summary(offsets.start, first_block, *messages.reading_times))

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from highway.descriptions import Description
 from highway.storage import CORRUPTION, Gap
 
+from .borrowed_keys import borrowed_keys
 from .imports import is_import
 from .marks import MARK_TOPIC, Mark, Span, time_keys_of
 
@@ -107,6 +108,7 @@ def coverage_of(
     blocks, messages = range(first_block, mark.offset + 1), range(first_message, mark.end)
     coverage = Coverage(blocks, messages, mark.cancelled, whole_spans, cut_span)
     has_other_keys = mark.time_keys != time_keys_of(description)
+    has_other_keys |= mark.borrowed.checksum != borrowed_keys(description).checksum
     damage = [gap for gap in history.damage() if not _is_cancelled(gap, mark)]
     for span, (_, end_block) in zip(mark.spans, ends, strict=True):
         is_redated = wall_ms(span.commit_ms) != span.commit_ms + span.shift_ms

@@ -60,6 +60,10 @@ def test_a_statement_creates_the_column_of_a_unit_that_the_sample_missed():
     assert len(ask('select * exclude ("v[K]") from readings', ROOMS, sampled=1)[0]) == 4
 
 
+def test_a_name_like_that_of_a_unit_is_the_statements_own_without_senml():
+    assert ask('with x("v[°C]") as (select v from readings) select "v[°C]" from x', ['{"v": 5}']) == ([(5,)], "")
+
+
 def test_a_star_omits_no_unit():
     logs = [*ROOMS, *packs(("degF", 70))]
     with pytest.raises(SqlError, match="v also has the unit degF, which the sample missed"):

@@ -4,6 +4,8 @@ import time
 
 import pytest
 
+from highway.broker.history_logs import history_log_of
+from highway.storage_access.callbacks import scan
 from tests.harness.http import request
 from tests.history.edited_site import site  # noqa: F401  a fixture
 
@@ -112,3 +114,33 @@ def test_an_edit_takes_no_older_message_in_other_for_a_held_value_that_has_expir
     site.wait_until(lambda: len(epochs.all) == 1)
     assert not site.get("values?topic=tank/1")["pending"]
     assert not site.get("alarms")["alarms"]
+
+
+@pytest.mark.parametrize("apply", ["reload", "restart"])
+def test_only_an_entry_for_a_stored_topic_makes_the_history_of_other_write_its_blocks_again(site, apply):  # noqa: F811
+    def blocks_after(*entries):
+        getattr(site, apply)(*entries, other)
+        site.pass_days(0)
+        assert site.get("status")["history"][-1]["lag_records"] == 0
+        history = site.storage.logs[history_log_of("other")]
+        return site._run(count_blocks(history))
+
+    async def count_blocks(history):
+        found = [batch.columns() async for batch, _ in scan(history, range(history.log_end_offset))]
+        return len(
+            {offset for one in found for offset, topic in zip(one.offsets, one.topics, strict=True) if topic == b"door"}
+        )
+
+    other = {"topic": "#", "log": "other", **KEPT}
+    unrelated = [{"topic": f"new{number}/+", "time_field": "ts"} for number in range(2)]
+    tanks = {"topic": "tank/+", "time_field": "ts"}
+    site.restart(other)
+    site.publish("door", [{"open": 1}])
+    site.publish("tank/1", [{"ts": NOW_S - 7200, "level": 1}])
+    site.pass_days(0)
+    assert blocks_after(unrelated[0]) == 1
+    assert blocks_after(unrelated[0], tanks) == 2
+    assert blocks_after(*unrelated, tanks) == 2
+    assert blocks_after({"topic": "tank/2"}, tanks) == 2
+    assert blocks_after({"topic": "tank/1"}, tanks) == 3
+    assert blocks_after() == 3

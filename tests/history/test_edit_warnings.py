@@ -141,6 +141,24 @@ def test_a_probe_with_its_own_entry_is_told_of_the_corrections_that_its_first_re
     assert not site.diff(lab | {"topic": "room/hall"}, COUNTED | BAD_WEEK, {"topic": "orders/#"}, other).warnings
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["reload", "restart"])
+def test_an_entry_that_is_lost_to_a_general_one_is_asked_for_once(site, how):
+    site.restart(LAB, PLAIN)
+    site.publish("room/lab", [{"n": 1}])
+    (warning,) = getattr(site, how)(PLAIN)
+    assert "lab; is the list of topics complete?" in warning
+    assert site.restart(PLAIN) == []
+
+
+@pytest.mark.slow
+def test_a_lost_entry_that_became_per_topic_is_asked_for(site):
+    site.restart(PLAIN)
+    site.restart(PLAIN | {"per_topic": True})
+    site.publish("room/lab", [{"n": 1}])
+    assert "rooms; is the list of topics complete?" in site.reload()[0]
+
+
 def test_a_diff_counts_a_single_path_as_one_entry():
     entries = (ROOMS | {"fields": {"temp": {"path": path}}} for path in ("temperature", ["temperature", "t"]))
     old, new = (Source(values={"topics": [entry]}, environ={}).load() for entry in entries)

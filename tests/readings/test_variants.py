@@ -9,8 +9,8 @@ from highway.broker.stored_descriptions import description_puts, read_descriptio
 from highway.config import Source
 from highway.config.last_run import descriptions_after
 from highway.readings.batched_readings import split
+from highway.readings.borrowed_keys import borrowed_keys
 from highway.readings.decoding import Column, Decoder, as_columns
-from highway.readings.marks import time_keys_of
 from highway.storage.checkpoint.meta import Meta
 
 ARRIVAL_MS = 1_800_000_000_000  # 2027-01-15
@@ -133,9 +133,9 @@ def test_other_stores_only_the_names_of_its_successors():
     assert b"field_" not in stored
 
 
-def test_only_entries_that_may_decide_a_time_make_a_history_rewrite_its_blocks():
+def test_only_entries_that_may_decide_a_time_are_recorded_in_a_history():
     def marked(*entries):
-        return time_keys_of(Site(*entries).descriptions["other"])
+        return borrowed_keys(Site(*entries).descriptions["other"])
 
     assert marked(TENTHS) == marked()
     assert marked(DATED) == marked({"topic": "door", "fields": ["open"]}, {**DATED, "fields": ["wind"]})

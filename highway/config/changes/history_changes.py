@@ -139,10 +139,15 @@ class _Comparison:
         return self._old.descriptions.get(log, self._stored.descriptions.get(log, UNDESCRIBED))
 
     def missing_entries(self) -> Iterator[str]:
-        """Yield a warning if no entry takes the topics of a removed one, as in a file that was cut off."""
+        """Yield a warning if no new entry takes the topics of a removed one, as in a file that was cut off."""
         removed = set(self._old.logs) - BUILT_IN_LOGS - self._new.descriptions.keys()
         moves = [move for move in self._all_moves if move.old_log in removed] if removed else []
-        without_entry = (move for move in moves if move.new_log in _WITHOUT_ENTRY)
+        # If an entry that was there before takes the topics, that may be on purpose, so only the edit itself asks.
+        existing = {route.log for route in self._old.routes}
+        recent = set(self._moves)
+        without_entry = (
+            one for one in moves if one.new_log in _WITHOUT_ENTRY or (one.new_log in existing and one in recent)
+        )
         if logs := {move.old_log for move in without_entry if self._has_topic(move.old_log, move)}:
             yield f"no topic entry for logs that hold messages: {some_names(logs)}; is the list of topics complete?"
 

@@ -1,7 +1,9 @@
 """The topic entry key `corrections`: other keys of a field, for some topics or a period."""
 
 import math
+import re
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import datetime
 from typing import Annotated, Any, Literal, Self
 
@@ -23,13 +25,12 @@ _VALID_RANGE = TypeAdapter(ValidRange)
 
 
 def _check_moment(written: object) -> str:
-    try:
-        datetime.fromisoformat(str(written))
-    except ValueError:
-        raise ValueError(
-            "write a day or a time, such as 2027-01-05, 2027-01-05T14:30 or 2027-01-05T14:30+01:00"
-        ) from None
-    return str(written)
+    # `fromisoformat` alone would read a Unix time as a date, and the offset in 2027-01-05+01:00 as a time of day.
+    if re.fullmatch(r"\d{4}-\d\d-\d\d([Tt ]\d.*)?", str(written)):
+        with suppress(ValueError):
+            datetime.fromisoformat(str(written))
+            return str(written)
+    raise ValueError("write a day or a time, such as 2027-01-05, 2027-01-05T14:30 or 2027-01-05T14:30+01:00")
 
 
 def _check_valid(written: object, _union: object) -> Literal[False] | list[Any]:

@@ -75,6 +75,8 @@ def test_a_time_may_have_its_own_offset(load, moment):
         ("{fields: {door: {add: 1}}}", "need a number"),
         ("{fields: {heading: {add: 5}}}", "align the sensor"),
         ("{until: 05.01.2027, fields: {temp: {add: 1}}}", "such as 2027-01-05"),
+        ("{until: 1801011200000, fields: {temp: {add: 1}}}", "such as 2027-01-05"),
+        ("{until: 2027-01-05+01:00, fields: {temp: {add: 1}}}", "such as 2027-01-05"),
         ("{from: 2027-01-05, until: 2027-01-05, fields: {temp: {valid: false}}}", "`until` is exclusive"),
         ("{topic: road/st#, fields: {temp: {add: 1}}}", "not a valid topic filter"),
         ("{topic: road/st1/weather}", "fields"),
