@@ -144,3 +144,15 @@ def test_only_an_entry_for_a_stored_topic_makes_the_history_of_other_write_its_b
     assert blocks_after({"topic": "tank/2"}, tanks) == 2
     assert blocks_after({"topic": "tank/1"}, tanks) == 3
     assert blocks_after() == 3
+
+
+def test_a_held_value_in_the_history_of_an_emptied_log_is_newer_than_one_in_other(site):  # noqa: F811
+    tanks = {**TANKS, "fields": ["level", "pump"]}
+    site.restart()
+    site.publish("tank/1", [{"ts": NOW_S - 60, "level": 1}])
+    site.reload(tanks)
+    site.publish("tank/1", [{"ts": NOW_S, "level": 2}])
+    site.pass_days(3)
+    site.restart({**tanks, "log": "new"})
+    site.publish("tank/1", [{"ts": NOW_S + 60, "pump": 1}])
+    assert values(site, "tank/1") == {"level": 2, "pump": 1}
