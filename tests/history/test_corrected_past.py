@@ -156,3 +156,17 @@ def test_a_held_value_in_the_history_of_an_emptied_log_is_newer_than_one_in_othe
     site.restart({**tanks, "log": "new"})
     site.publish("tank/1", [{"ts": NOW_S + 60, "pump": 1}])
     assert values(site, "tank/1") == {"level": 2, "pump": 1}
+
+
+@pytest.mark.parametrize("has_message", [True, False])
+def test_a_held_value_from_before_a_topic_left_its_log_is_older_than_one_from_meanwhile(site, has_message):  # noqa: F811
+    tanks = {"topic": "tank/+", "log": "tanks", "only_changes": True, "fields": ["level", "pump"], **KEPT}
+    for entries, reading in (
+        ([], {"level": 1}),
+        ([{**tanks, "topic": "tank/1", "log": "own"}], {"level": 2}),
+        ([], {"pump": 1}),
+    ):
+        site.restart(*entries, tanks)
+        site.publish("tank/1", [reading])
+        site.pass_days(0 if has_message and "pump" in reading else 3)
+    assert values(site, "tank/1") == {"level": 2, "pump": 1}
