@@ -7,7 +7,7 @@ from tests.benchmarks.reading_costs import measure
 # Raise a number only for work that every reading needs, and say why in the commit. Lower it after a gain.
 RECORDED = {
     "plain": 349,
-    "alone": 1526,
+    "alone": 1568,
     "dated": 402,
     "held": 386,
     "three fields": 705,

@@ -31,7 +31,7 @@ def sink():
 
 
 def saved_by(warning, folder):
-    words = shlex.split(warning.partition("run now: highway ")[2])
+    words = shlex.split(warning.partition("save them now: highway ")[2])
     output_of(*words)
     with (folder / words[words.index("-o") + 1]).open() as file:
         return sorted(tuple(row.values())[1:] for row in csv.DictReader(file))

@@ -273,6 +273,7 @@ COVERED_ELSEWHERE = {
     ),
     "auth.jwt": "server/test_token_logins.py::test_a_reload_ends_the_connections_whose_tokens_no_longer_fit",
     "auth.backend": "server/test_backend.py::test_a_wrong_api_key_is_a_health_problem_until_a_reload_reads_the_right_one",
+    "topics.corrections": "alarms/test_corrected_probes.py::test_a_held_value_is_evaluated_again_after_each_edit",
     "topics.fields": "alarms/test_clocks.py::test_an_edited_rule_decides_anew_whether_the_last_null_counts",
     "bridges.password": _FORWARDERS,
     "bridges.tls": _FORWARDERS,
