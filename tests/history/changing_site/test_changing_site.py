@@ -16,6 +16,13 @@ def test_every_reader_gives_the_true_value(seed, tmp_path):
     assert not report, report
 
 
+@pytest.mark.weekly
+@pytest.mark.parametrize("seed", [17995503430027, 17995457130142, 17995450760089, 17995440120061])
+def test_sites_with_expired_messages_in_several_logs(seed, tmp_path):
+    report = runs.report_of(runs.run_seed(seed, tmp_path))
+    assert not report, report
+
+
 @pytest.fixture
 def run(tmp_path, monkeypatch):
     """A site with described sensors of each kind, and a sink."""
