@@ -187,7 +187,9 @@ class Operator:
         """A period that an earlier item covers is refused, so he leaves it out."""
         items, marked = [], []
         for sensors, bad_field, period in self.bad_periods:
-            concerned = [sensor for sensor in sensors if sensor in spans and spans[sensor].start < period.stop]
+            # The present entry keeps a period without readings too, because it ends a held value.
+            listed = (sensor for sensor in sensors if sensor in spans)
+            concerned = [one for one in listed if spans[one].start < period.stop or self.present(one) is entry]
             covering = [some for some, wide in marked if period.start in wide and period[-1] in wide]
             if bad_field == name and concerned and not any(set(concerned) <= set(some) for some in covering):
                 marked.append((sensors, period))
