@@ -139,6 +139,7 @@ def test_a_probe_with_its_own_entry_is_told_of_the_corrections_that_its_first_re
     assert "room/lab has in log other, without the `corrections` of rooms" in warning
     assert not site.diff(lab | BAD_WEEK, COUNTED | BAD_WEEK, other).warnings
     assert not site.diff(lab | {"topic": "room/hall"}, COUNTED | BAD_WEEK, {"topic": "orders/#"}, other).warnings
+    assert not site.diff(COUNTED | BAD_WEEK, {"topic": "new/#", "history": "1y"}, other).warnings
 
 
 @pytest.mark.slow

@@ -224,10 +224,13 @@ class _Comparison:
             step = limits.lowered_from(old.limits.get(log, HistoryLimits()))
             if step and (log in old.limits or self._has_readings(log)):
                 yield f"topics.{log}: readings will be deleted sooner ({step})"
-        for topics, old_log, new_log in self._moves:
+        for move in self._moves:
+            topics, old_log, new_log = move
             before, after = old.limits.get(old_log), new.limits.get(new_log)
             # Compare only the age limits. The two logs have different sensors, so their sizes aren't comparable.
             if before and after and (step := HistoryLimits(after.age_ms).lowered_from(before)):
+                if old_log == OTHER_LOG and not self._is_stored(move):
+                    continue  # these topics are new
                 yield f"topics.{new_log}: {topics} gets a shorter history than in log {old_log} ({step})"
 
     def unapplied_fields(self) -> Iterator[str]:
