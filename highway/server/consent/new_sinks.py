@@ -1,4 +1,4 @@
-"""A sink reads only messages. So a new one misses the readings that only a history has, and is told how to get them."""
+"""Warn that a new sink won't get the readings that exist only in a history, and print the query that saves them."""
 
 import re
 import shlex

@@ -82,7 +82,7 @@ class Readers:
     def _compare(self, reader: str, found: float | None, true: float | None, what: str) -> None:
         self.compared[reader] += 1
         if _differ(found, true):
-            self.note(reader, "wrong value", f"{what} is {found}, but truly {true}")
+            self.note(reader, "wrong value", f"{what} is {found}, but should be {true}")
 
     def _describe(self, sensor: Sensor, reading: Reading) -> str:
         return f"{sensor.topic} {json.dumps(reading.sent)} in log {self._operator.stored_by[reading].log}"
