@@ -1,11 +1,11 @@
-"""Work out how many stream messages to delete to meet a size limit.
+"""Work out how many stream messages to delete to meet a size limit, and how large a backlog is.
 
 The servers report only a stream's total size, so each node adds up the sizes of the messages that it sees.
 """
 
-from collections import deque
+import math
 from collections.abc import Iterable
-from itertools import pairwise
+from dataclasses import dataclass
 
 from highway.storage import LogSettings
 
@@ -16,6 +16,7 @@ _STEPS = 8  # a step is the extra space that a deletion frees: an eighth of the 
 # Runs per step. A run is a series of stream messages for which `Sizes` keeps one total. For example, a step of 8 MiB
 # has four runs of about 2 MiB.
 _RUNS = 4
+_RUN_BYTES = 1 << 20  # in a log without a size limit
 _MESSAGE_BYTES = 120  # the approximate storage overhead of one stream message: subject, headers and framing
 _MAX_READ_BYTES = 256 << 20  # the most data to read from the stream while planning one deletion
 
@@ -34,6 +35,14 @@ def bytes_to_delete(stored_bytes: int, settings: LogSettings) -> int:
     return stored_bytes - limit + _step_of(settings) if limit and stored_bytes > limit else 0
 
 
+@dataclass(slots=True)
+class Run:
+    """Consecutive stream messages."""
+
+    stop: int  # the sequence number after the last one
+    bytes: int
+
+
 class Sizes:
     """Tracks the sizes of a stream's messages. Pass each new message to `add`; older messages are read on demand."""
 
@@ -41,49 +50,70 @@ class Sizes:
         self._link = link
         self._stream = stream
         self._step = 0
-        self._runs: deque[list[int]] = deque()  # [first sequence number, total bytes] for each run of stream messages
+        self._runs: dict[int, Run] = {}  # by first sequence number
+        self._newest = 0  # the key of the run that `add` extends; 0 if there is none
 
     def add(self, messages: Iterable[Stored], settings: LogSettings) -> None:
         """Record the sizes of new stream messages."""
-        runs = self._runs_for(settings)
+        self._use(settings)
         for message in messages if self._step else ():
-            if not runs or runs[-1][1] * _RUNS >= self._step:
-                runs.append([message.sequence, 0])
-            runs[-1][1] += len(message.data) + _MESSAGE_BYTES
+            self._newest = self._count(message, self._newest)
 
-    def _runs_for(self, settings: LogSettings) -> deque[list[int]]:
+    def _use(self, settings: LogSettings) -> None:
         if (step := _step_of(settings)) != self._step:
-            self._step, self._runs = step, deque()
-        return self._runs
+            self._step, self._runs, self._newest = step, {}, 0
+
+    def _count(self, message: Stored, key: int) -> int:
+        """Add a message to the run with this key, or to a new one; return the key of its run."""
+        run = self._runs.get(key)
+        if run is None or run.stop != message.sequence or run.bytes >= (self._step // _RUNS or _RUN_BYTES):
+            key = message.sequence
+            run = self._runs[key] = Run(key, 0)
+        run.stop += 1
+        run.bytes += len(message.data) + _MESSAGE_BYTES
+        return key
 
     def begin_at(self, sequence: int) -> None:
         """Forget the sizes of the stream messages before `sequence`."""
-        while self._runs and self._runs[0][0] < sequence:
-            self._runs.popleft()
+        self._runs = {first: run for first, run in self._runs.items() if first >= sequence}
 
     async def first_to_keep(self, state: dict[str, int], settings: LogSettings) -> int:
         """Return the first sequence number to keep under the size limit. The newest message is always kept.
 
         `state` is the stream's state from STREAM.INFO.
         """
-        sequence, last = state["first_seq"], state["last_seq"]
+        first, last = state["first_seq"], state["last_seq"]
         excess = bytes_to_delete(state["bytes"], settings)
         if not excess:
-            return sequence
-        self.begin_at(sequence)
-        runs = list(self._runs_for(settings))
-        enough = max(0, excess - _MAX_READ_BYTES)
-        followed = min(runs[0][0], last) if runs else last
-        while sequence < followed:
-            messages = await self._link.read(self._stream, min(followed - sequence, READ_MESSAGES), seq=sequence)
-            if not messages or messages[0].sequence != sequence:  # something else has deleted messages
-                return sequence
+            return first
+        self._use(settings)
+        self.begin_at(first)
+        stop = min(self._newest, last) if self._newest in self._runs else last
+        runs = await self.runs(first, stop, excess, _MAX_READ_BYTES)
+        return min(runs[-1].stop, last) if runs else first
+
+    async def runs(
+        self, first: int, stop: int, enough_bytes: float = math.inf, most_read: float = math.inf
+    ) -> list[Run]:
+        """Return the runs from `first` on, until they reach `stop` or have `enough_bytes`. Each message is read once."""
+        runs, keys, sequence = self._runs, dict[int, None](), first
+        key = 0
+        while sequence < stop and enough_bytes > 0 and most_read > 0:
+            if (run := runs.get(sequence)) is not None:
+                key, sequence, enough_bytes = sequence, run.stop, enough_bytes - run.bytes
+                keys[key] = None
+                continue
+            messages = await self._link.read(self._stream, min(stop - sequence, READ_MESSAGES), seq=sequence)
+            if not messages or messages[0].sequence != sequence or runs is not self._runs:
+                break  # something else has deleted messages, or the limit has changed
             for message in messages:
-                sequence, excess = message.sequence + 1, excess - len(message.data) - _MESSAGE_BYTES
-                if excess <= enough:
-                    return sequence
-        for (_, size), (following, _) in pairwise(runs):
-            sequence, excess = following, excess - size
-            if excess <= 0:
-                break
-        return min(sequence, last)
+                if message.sequence in runs or min(enough_bytes, most_read) <= 0:
+                    break
+                key, sequence, size = (
+                    self._count(message, key),
+                    message.sequence + 1,
+                    len(message.data) + _MESSAGE_BYTES,
+                )
+                keys[key] = None
+                enough_bytes, most_read = enough_bytes - size, most_read - size
+        return [runs[key] for key in keys]

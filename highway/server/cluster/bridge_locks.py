@@ -73,6 +73,12 @@ class ClusterBridges(Bridges):
         calls = [self._cluster.call(node, _HAS_NAME, name, _ASK_S) for node in self._cluster.others()]
         return any(answer is True for answer in await asyncio.gather(*calls, return_exceptions=True))
 
+    async def _not_elsewhere(self, names: set[str]) -> set[str]:
+        if not names or self._locker is None or not self._cluster.has_lease:
+            return names
+        await self._lock_wanted()  # their node may just have left
+        return names & self._locked
+
     async def _has_name(self, name: str) -> bool:
         return name in self._sections
 

@@ -37,14 +37,15 @@ def choose_segments(lengths: Mapping[str, Sequence[int]], limit_bytes: int, fixe
 
     message_bytes = sum(map(sum, messages.values()))
     for_histories = max(allowed_bytes - message_bytes, spared_history_bytes(limit_bytes))
-    chosen = _from_largest(histories, for_histories)
+    chosen = from_largest(histories, for_histories)
 
     history_bytes = sum(sum(segments[chosen[name] :]) for name, segments in histories.items())
     for_messages = max(allowed_bytes - history_bytes, limit_bytes // _LEAST_SHARE_OF_MESSAGES)
-    return chosen + _from_largest(messages, for_messages)
+    return chosen + from_largest(messages, for_messages)
 
 
-def _from_largest(lengths: Mapping[str, Sequence[int]], allowed_bytes: int) -> Counter[str]:
+def from_largest(lengths: Mapping[str, Sequence[int]], allowed_bytes: int) -> Counter[str]:
+    """Return how many segments each log loses until the rest fits, always the oldest of the largest entry."""
     entry_bytes: Counter[str] = Counter()
     # A heap of logs for each entry. Sizes are negative, because the smallest item of a heap comes first.
     entry_logs: defaultdict[str, list[tuple[int, str]]] = defaultdict(list)

@@ -182,6 +182,7 @@ def test_beyond_a_bound_small_backlogs_come_first_and_the_rest_is_reported(harne
 @pytest.mark.slow
 @pytest.mark.parametrize("is_flooded", [True, False])
 @pytest.mark.parametrize(("is_built_in", "expected"), [(True, ([b"1"], False)), (False, ([], True))])
+@pytest.mark.usefixtures("no_room")
 def test_only_a_retention_time_that_the_operator_wrote_deletes_a_command(tmp_path, is_flooded, is_built_in, expected):
     harness = start(tmp_path, is_built_in=is_built_in, retention_ms=HOUR_S * 1000)
     sleep(harness)
@@ -194,6 +195,7 @@ def test_only_a_retention_time_that_the_operator_wrote_deletes_a_command(tmp_pat
     assert wake(harness) == expected
 
 
+@pytest.mark.usefixtures("no_room")
 def test_a_built_in_retention_time_spares_a_command_in_the_log_of_a_single_topic(tmp_path):
     harness = BrokerHarness(tmp_path, ((b"#", "other", Durability.SAFE),), per_topic={"other": 10})
     harness.logs = [replace(harness.logs[0], retention_ms=HOUR_S * 1000, retention_is_built_in=True)]
@@ -207,6 +209,7 @@ def test_a_built_in_retention_time_spares_a_command_in_the_log_of_a_single_topic
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_room")
 def test_an_abandoned_subscription_has_one_allowance_in_all_logs_of_an_entry(tmp_path, monkeypatch):
     monkeypatch.setattr(copy_costs, "MAX_WAITING", 10)
     harness = BrokerHarness(tmp_path, ((b"#", "other", Durability.SAFE),), per_topic={"other": 100})
@@ -228,6 +231,7 @@ def test_an_abandoned_subscription_has_one_allowance_in_all_logs_of_an_entry(tmp
 
 @pytest.mark.slow
 @pytest.mark.parametrize("stop", STOPS)
+@pytest.mark.usefixtures("no_room")
 def test_qos_0_copies_in_other_logs_of_an_entry_displace_no_command(tmp_path, monkeypatch, stop):
     monkeypatch.setattr(copy_costs, "MAX_WAITING", 10)
     harness = BrokerHarness(tmp_path, ((b"#", "other", Durability.SAFE),), per_topic={"other": 100})

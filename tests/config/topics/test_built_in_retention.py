@@ -61,6 +61,23 @@ def test_only_a_time_that_nobody_has_written_is_built_in(load, text, expected):
     assert retention_of(joining(other_site, stored_by(settings))) == expected
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("text", "is_built_in"),
+    [
+        ("topics: []", True),
+        ("defaults: {retention: 1h}", True),
+        ("defaults: {retention: 2d}", False),
+        ("defaults: {retention_bytes: 1GiB}", False),
+        ("topics: [{topic: '#', log: other, retention_bytes: 256MiB}]", False),
+    ],
+)
+def test_only_a_size_that_nobody_has_written_is_built_in(load, text, is_built_in):
+    settings, other_site = load(text), load("defaults: {retention: 3d}")
+    for copy in settings, load(to_yaml(settings)), joining(other_site, stored_by(settings)):
+        assert next(log.size_is_built_in for log in copy.logs if log.name == "other") == is_built_in
+
+
 def test_the_output_of_config_show_has_the_same_meaning(load, tmp_path):
     settings = load("topics: [{topic: a/#}, {topic: b/#, retention: 7d}]")
     shown = json.loads(highway("config", "show", "--json", tmp_path / "c.yaml").out)
@@ -79,7 +96,10 @@ def test_the_day_that_an_earlier_release_stored_for_other_stays_built_in(load):
 def test_last_good_still_stands_in_for_a_damaged_record_of_the_last_run(load, tmp_path):
     settings = load("topics: [{topic: a/#}]")
     (tmp_path / LAST_GOOD).write_text(to_yaml(settings))
-    limits = {name: kept._replace(retention_is_built_in=False) for name, kept in LastRun.of(settings).logs.items()}
+    limits = {
+        name: kept._replace(retention_is_built_in=False, size_is_built_in=False)
+        for name, kept in LastRun.of(settings).logs.items()
+    }
     assert read_last_run(tmp_path).logs == limits
 
 

@@ -15,6 +15,7 @@ HOUR_MS = 3_600_000
 @pytest.mark.parametrize(
     ("hours", "is_built_in", "is_lost"), [(1, True, False), (1, False, True), (3, False, True), (5, False, False)]
 )
+@pytest.mark.usefixtures("no_room")
 def test_a_written_time_needs_consent_if_an_awaited_message_is_older(tmp_path, hours, is_built_in, is_lost):
     harness = start(tmp_path, is_built_in=True, retention_ms=HOUR_MS)
     sleep(harness)

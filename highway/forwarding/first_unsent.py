@@ -1,0 +1,41 @@
+"""Find the oldest message that a bridge or sink has yet to send from a log, so that retention can wait for it.
+
+A position alone would keep a busy log for a paused sink whose own topics got nothing. Owner: the event loop.
+"""
+
+import asyncio
+from collections.abc import Callable
+
+from highway.foundations.record_fields import OFFSET
+from highway.storage import Record
+
+from .readers import RangeReader, SourceTrack
+from .sources import SCAN_RECORDS
+
+
+async def first_unsent(track: SourceTrack, end: int, is_wanted: Callable[[Record], bool]) -> int:
+    """Return the offset of the first wanted message below `end` that isn't sent, or `end`. Raises StorageError.
+
+    A message that waits for a retry counts, but a dead letter doesn't.
+    """
+    if (refused := track.refusals.waiting.first_from(track.source.start)) is not None:
+        end = min(end, refused)
+    for reader in list(track.ranges):
+        end = await _first_of(reader, end, is_wanted)
+    return end
+
+
+async def _first_of(reader: RangeReader, end: int, is_wanted: Callable[[Record], bool]) -> int:
+    source = reader.track.source
+    start = max(reader.position, source.start)
+    offset = reader.unwanted.stop if start in reader.unwanted else start
+    stop = min(end, reader.end)
+    while offset < stop:
+        records, following = await source.read(offset, stop, SCAN_RECORDS)
+        found = next((record[OFFSET] for record in records if is_wanted(record)), None)
+        offset = following if found is None else found
+        reader.unwanted = range(start, offset)
+        if found is not None:
+            return found
+        await asyncio.sleep(0)
+    return end
