@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-from highway.mqtt import PublishPacket
+from highway.mqtt.client import AnyPublish
 from highway.mqtt.topics import matches
 
 from .connection import BridgeConnection
@@ -69,7 +69,7 @@ class RemoteQueue:
         self._unreleased: set[int] = set()  # the packet ids of the QoS 2 messages that wait for a PUBREL
         self._window = 1  # estimates the other broker's window: the most unacknowledged messages at any ping
 
-    def note_message(self, packet: PublishPacket) -> None:
+    def note_message(self, packet: AnyPublish) -> None:
         self.received += 1
         if packet.qos:
             self._to_acknowledge += 1
@@ -161,7 +161,7 @@ class RetainedCopies:
     def _end_oldest(self, _is_empty: bool) -> None:  # noqa: FBT001  a callback
         del self._expected[0]
 
-    def take(self, packet: PublishPacket) -> bool:
+    def take(self, packet: AnyPublish) -> bool:
         """Return whether a message is a retained copy. Each SUBSCRIBE accounts for one copy on each topic."""
         if not packet.retain:
             return False

@@ -17,6 +17,7 @@ from highway.broker.core import Core
 from highway.config.forwarders.bridges import BridgeSection, rule_for
 from highway.foundations.stored_keys import BRIDGE_OUTDATED
 from highway.mqtt import PublishPacket, publish_first_byte
+from highway.mqtt.client import AnyPublish
 from highway.storage import Durability
 
 from .inbound import Inbound
@@ -53,7 +54,7 @@ class RetainedRefresh:
         self._unfinished = set(self.round)
         self._received = set()
 
-    def received(self, packet: PublishPacket) -> None:
+    def received(self, packet: AnyPublish) -> None:
         """Record a retained message that arrives during a refresh, so that its topic isn't deleted."""
         if self.round and packet.retain and (rule := rule_for(self._rules, packet.topic_name)):
             self._received.add(rule.rename(packet.topic_name))
