@@ -42,6 +42,7 @@ def state_at(ms):
         b"N/" + (10).to_bytes(8): Removed("a/b", 7, 7, ms, ms),
         b"J/\0sink\0db": [7, ms, 7, False],
         b"J/f\0max_retained": [7, ms],
+        b"J/r\0cloud": ["0123abcd", ms],
         b"J/c\0a": ms,
         b"J/g\0workers\0a": [7, [7], 7],
         b"O/\0DISK\0": [ms, {"mail": ms}],

@@ -18,7 +18,7 @@ from .problems import HealthProblem
 
 _PREFIX = HEALTH_RECEIPT + b"\0"  # with the NUL, a cluster lists the keys without a scan
 # In data format 8, these kinds are stored under a prefix of their own.
-_NEWER_KINDS = {ProblemKind.FULL_STORE, ProblemKind.UNREADABLE_MESSAGE}
+_NEWER_KINDS = {ProblemKind.FULL_STORE, ProblemKind.UNREADABLE_MESSAGE, ProblemKind.CLIENT_RELAY_SKIPPED}
 _NEWER_PREFIX = HEALTH_RECEIPT + b"+\0"
 
 
