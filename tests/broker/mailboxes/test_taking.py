@@ -172,6 +172,27 @@ def test_a_command_for_qos_0_firmware_waits_until_it_is_acknowledged_but_not_for
     assert site.outcomes() == [("restart", "unacknowledged"), ("open", "acknowledged")]
 
 
+@pytest.mark.parametrize("persistent", [False, True])
+@pytest.mark.parametrize(("wakes", "is_given_up"), [(12, False), (13, True)])
+def test_ten_connections_that_end_with_disconnect_do_not_count(site, persistent, wakes, is_given_up):
+    site.send("cmd/d1/do", "sleep", "open")
+    for _ in range(wakes):
+        device = site.wake("d1", qos=0, persistent=persistent)
+        assert device.payloads() == [b"sleep", b"open"]
+        device.send(packets.DISCONNECT)
+    assert got(site.wake("d1", qos=0, persistent=persistent)) == ["sleep", "open"][is_given_up:]
+    assert site.outcomes()[0] == ("sleep", "unacknowledged" if is_given_up else "acknowledged")
+
+
+def test_a_restart_turns_no_excused_connection_into_a_counted_one(site):
+    site.send("cmd/d1/do", "open")
+    for _ in range(2):
+        site.wake("d1").drop()
+    site.wake("d1").send(packets.DISCONNECT)
+    site.restart()
+    assert got(site.wake("d1")) == ["open"]
+
+
 def test_a_mailbox_raises_the_qos_of_no_other_message(site):
     device, watcher = site.wake("d1", qos=0), site.wake("watcher", "cmd/#", qos=0)
     site.send("cmd/d1/mode", "eco", retain=True)
