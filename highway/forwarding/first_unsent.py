@@ -5,23 +5,33 @@ A position alone would keep a busy log for a paused sink whose own topics got no
 
 import asyncio
 from collections.abc import Callable
+from functools import lru_cache
 
-from highway.foundations.record_fields import OFFSET
+from highway.broker.logs.feed import Feed
+from highway.foundations.record_fields import OFFSET, TOPIC
 from highway.storage import Record
 
-from .readers import RangeReader, SourceTrack
+from .filter_periods import MAX_CACHED_TOPICS
+from .positions import Positions
+from .readers import RangeReader
 from .sources import SCAN_RECORDS
 
 
-async def first_unsent(track: SourceTrack, end: int, is_wanted: Callable[[Record], bool]) -> int:
-    """Return the offset of the first wanted message below `end` that isn't sent, or `end`. Raises StorageError.
+async def first_unsent(
+    positions: Positions, feed: Feed, end: int, is_too_old: Callable[[Record], bool] = lambda _: False
+) -> int:
+    """Return the offset of the first message below `end` that is still to be sent, or `end`. Raises StorageError.
 
     A message that waits for a retry counts, but a dead letter doesn't.
     """
+    await positions.look_for_logs()
+    if (track := positions.logs.get(feed)) is None:
+        return end
     if (refused := track.refusals.waiting.first_from(track.source.start)) is not None:
         end = min(end, refused)
+    sends = lru_cache(MAX_CACHED_TOPICS)(lambda topic: any(one.selects(topic) for one in positions.selectors))
     for reader in list(track.ranges):
-        end = await _first_of(reader, end, is_wanted)
+        end = await _first_of(reader, end, lambda record: sends(record[TOPIC]) and not is_too_old(record))
     return end
 
 
