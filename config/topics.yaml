@@ -11,7 +11,7 @@
 #   log              name of the log. The data is kept under this name, so you can change the filter later.
 #   durability       when a message is acknowledged: FAST (in memory), BALANCED (written) or SAFE (synced).
 #   retention        messages older than this are deleted: 36h, 7d, or unlimited. Without this key, the log keeps 7d,
-#                    and sessions keep up to 1,000 older messages that they wait for.
+#                    and longer while a session, group, bridge or sink waits for a message.
 #   retention_bytes  the oldest messages of a log larger than this are deleted: 10GiB, or unlimited (the default).
 #   min_qos          with 1, QoS 0 messages reach persistent sessions with QoS 1, so a broken link loses none.
 #   expires_after    a command older than this is no longer delivered, but stays in the log: 10m.
