@@ -24,7 +24,8 @@ from .log import StreamLog
 from .node import Node
 from .servers import Servers
 
-UNMEASURED_ROOM_BYTES = 32 * MIB  # as much as flood protection's copies would otherwise take on the same servers
+# Without monitors, this gives as much room as flood protection's copies would otherwise take on the same servers.
+ASSUMED_FREE_BYTES = 320 * MIB
 _REST_S = 30.0  # between two looks at a spared log; below `retention.PATIENCE_S`, or another node would step in
 _LOOKS_PER_ROOM = 16  # a log that has grown by this part of the room is looked at sooner
 _SEARCH_S = 8.0  # ends before the hold on handovers does
@@ -84,9 +85,8 @@ class StreamBacklogs:
         """Return where the part of a backlog begins that fits into the room, and its description."""
         runs = await log.runs_between(start, end)
         pieces = {name: look.pieces for name, look in self._looks.items()} | {log.name: [run.bytes for run in runs]}
-        room_bytes = UNMEASURED_ROOM_BYTES
-        if self._servers.last_room_bytes is not None:
-            room_bytes = room_in(self._servers.last_room_bytes + sum(map(sum, pieces.values())))
+        measured = self._servers.last_room_bytes
+        room_bytes = room_in(ASSUMED_FREE_BYTES if measured is None else measured + sum(map(sum, pieces.values())))
         lost, at_risk = fit(pieces, room_bytes)
         kept = pieces[log.name][lost[log.name] :]
         if lost[log.name]:
