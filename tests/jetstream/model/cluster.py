@@ -70,6 +70,10 @@ class Cluster(Configuration):
                 log = next(node.storage.logs[name] for node in self.nodes if node.storage and name in node.storage.logs)
                 self._on_append(log, offset, bytes(topic).decode(), bytes(payload))
 
+    def place_of(self, log, offset):
+        """Return the stream and the sequence number of a record."""
+        return self._places[log, offset]
+
     def has_stored(self, log, offset):
         stream, sequence = self._places[log, offset]
         return sequence in self.world.streams.current(stream).messages

@@ -2,14 +2,16 @@
 
 from tests.broker.model.choices import BOOLEANS, dictionaries, either, one_of
 from tests.broker.model.site.rules import in_turn, step
-from tests.broker.model.untuned import rules
+from tests.broker.model.untuned import rules, sizes
 from tests.broker.model.untuned.layout import FileConfiguration
 from tests.broker.model.untuned.site import UntunedSite
 from tests.jetstream.model.cluster import Cluster
 from tests.jetstream.model.cluster_site import TAKEOVER_S, OnCluster
+from tests.jetstream.model.keeping import ClusterKeeping
 from tests.jetstream.model.rules import ELECT
 
-SETUPS = dictionaries(rules.FILES | {"nodes": one_of(2, 2, 3), "lagging_replicas": BOOLEANS})
+CLUSTERS = {"nodes": one_of(2, 2, 3), "lagging_replicas": BOOLEANS, "spare_kib": rules.DISKS["spare_kib"]}
+SETUPS = dictionaries(rules.FILES | CLUSTERS)
 LOSE_NODE = step("lose_node", one_of(0, 1, 2), one_of(0, 0, TAKEOVER_S))
 GROUPS = (
     *rules.GROUPS,
@@ -19,12 +21,17 @@ GROUPS = (
 
 
 class UntunedCluster(FileConfiguration, Cluster):
-    def __init__(self, *callbacks, nodes=2, **options):
-        super().__init__(*callbacks, nodes=nodes, **options)
+    def __init__(self, *callbacks, nodes=2, spare_kib=None, **options):
+        super().__init__(*callbacks, nodes=nodes, is_scaled=spare_kib is not None, **options)
+        if spare_kib is not None:
+            self.world.store_bytes = sizes.disk_bytes(spare_kib, has_backups=False)
+
+    def back_up(self, nights):
+        """A cluster's backup takes no space at the servers."""
 
 
 class UntunedClusterSite(OnCluster, UntunedSite):
-    harness_type = UntunedCluster
+    harness_type, keeping_type = UntunedCluster, ClusterKeeping
     writing_pauses_s = ()
     retention_pauses_s = (2.1,)  # the oldest node looks for old messages once a second
 

@@ -12,6 +12,10 @@ class Firmware:
         self._failures = {name: {} for name in FIRMWARE}  # the connections that have lost each waiting command
         self._online = {}
 
+    @property
+    def awaited(self):
+        return [command for commands in self._failures.values() for command in commands]
+
     def on_published(self, messages):
         for name, client in FIRMWARE.items():
             self._failures[name] |= {one: 0 for one in messages if matches(client.topic_filter, one.topic)}

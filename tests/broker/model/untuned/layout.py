@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from highway.config.files.yaml_loader import load_yaml
 from highway.config.sources import Source
+from tests.broker.model.untuned import sizes
 
 HOUR_S, DAY_S = 3600, 86_400
 READINGS = ("plant/north/level", "plant/south/level", "shed/level")
@@ -49,9 +50,6 @@ class File(NamedTuple):
     is_named: bool = False
     nodes: int = 0  # of a cluster
 
-    def has_entry(self, topic):
-        return topic.partition("/")[0] in self.entries
-
     @property
     def text(self):
         lines = [
@@ -73,12 +71,16 @@ def settings_of(file):
 
 
 class FileConfiguration:
-    """Gives a harness of a `Site` its logs and settings from a `File`."""
+    """Gives a harness of a `Site` its logs and settings from a `File`. For `is_scaled`, see `sizes`."""
 
-    def __init__(self, *callbacks, entries=(), command_life_days=7, is_named=False, **options):
+    def __init__(self, *callbacks, entries=(), command_life_days=7, is_named=False, is_scaled=False, **options):
+        self.scale = sizes.SCALE if is_scaled else 1
         self.file = File(tuple(entries), command_life_days, is_named, options.get("nodes", 0))
         super().__init__(*callbacks, **options)
+        if is_scaled:
+            sizes.scale_constants(self._patches)
 
     def _configure_logs(self):
         settings = settings_of(self.file)
-        self.logs, self.settings = list(settings.logs), settings.broker
+        self.logs = [sizes.scaled(log, self.scale) for log in settings.logs]
+        self.settings = settings.broker

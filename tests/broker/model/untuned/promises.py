@@ -1,10 +1,9 @@
-"""What was published, and for how long the manual promises it to a reader. Nothing here asks the broker."""
+"""What was published, and what the manual promises to a reader. `keeping` says which deletions lacked the room."""
 
 from dataclasses import dataclass
 
 from tests.broker.model.untuned.layout import DAY_S
 
-OTHER_DAYS, ENTRY_DAYS = 90, 7  # the built-in retention times; no run comes near the 256 MiB of the log `other`
 COPIES = 1000  # flood protection keeps the oldest so many messages of a subscription; no run comes near their 1 MiB
 SESSION_DAYS = 90
 
@@ -18,6 +17,8 @@ class Message:
     published_ms: int
     is_acknowledged: bool = False  # set by `Connection`
     is_doubtful: bool = False  # it has QoS 0, and a kill may have lost it
+    place: tuple | None = None  # its log and offset
+    is_displaced: bool = False  # retention has deleted it, because the backlogs exceeded their room
     retain = False
 
     @property
@@ -50,18 +51,19 @@ class Records:
         for message in self.messages:
             message.is_doubtful |= not message.qos and not self._site.is_synced(message.moment)
 
-    def appended(self, *_):
-        """Only what clients get counts here, and not what the logs have taken."""
+    def appended(self, log, offset, _topic, payload):
+        self._site.keeping.appended(log.name, offset, self.messages[int(payload)] if payload.isdigit() else None)
 
     def check(self):
-        """See `appended`."""
+        self._site.keeping.check()
 
 
 class Backlog:
     """The messages that one subscription or group waits for, oldest first."""
 
-    def __init__(self, site, is_copied):
-        """`is_copied` says whether flood protection covers a message."""
+    def __init__(self, site, is_copied, leftovers=()):
+        """`is_copied` says whether flood protection covers a message. `leftovers` may have ended with their session."""
+        self._leftovers = list(leftovers)
         self._site, self._is_copied = site, is_copied
         self._is_owed = {}  # by message; one that isn't owed may still use up a copy
         self._handled_at = {}  # a moment, by message
@@ -69,6 +71,11 @@ class Backlog:
     @property
     def missing(self):
         return [message for message, is_owed in self._is_owed.items() if is_owed and not message.is_doubtful]
+
+    @property
+    def awaited(self):
+        """The messages for which the broker may keep a log."""
+        return [*self._leftovers, *self._is_owed]
 
     def add(self, message, *, is_owed=True):
         self._is_owed[message] = is_owed
@@ -83,6 +90,7 @@ class Backlog:
 
     def clear(self):
         self._is_owed.clear()
+        self._leftovers.clear()
 
     def crashed(self):
         """A kill may rewind the reader to messages that it has handled. They then use up copies again."""
@@ -90,11 +98,10 @@ class Backlog:
         self._is_owed = dict(sorted((rewound | self._is_owed).items(), key=lambda item: item[0].number))
 
     def apply_retention(self):
-        """Excuse the messages that the built-in retention may have deleted without a copy."""
-        site, copies = self._site, 0
+        """Excuse the messages that have had neither the room nor a copy."""
+        copies = 0
         for message in self._is_owed:
             is_copied = self._is_copied(message)
             copies += is_copied
-            days = ENTRY_DAYS if site.harness.file.has_entry(message.topic) else OTHER_DAYS
-            if site.records.has_reached(message, days) and not (is_copied and copies <= COPIES):
+            if message.is_displaced and not (is_copied and copies <= COPIES):
                 self._is_owed[message] = False

@@ -3,6 +3,7 @@
 from itertools import count
 
 from tests.broker.model.site.connection import FIRST_ERROR
+from tests.broker.model.untuned import sizes
 
 WINDOW = 200  # messages in one write
 PREFIXES = {"new": ["highway-"], "plain": [""], "both": ["", "highway-"]}  # of `producer` and `sequence`
@@ -12,11 +13,21 @@ class Publishers:
     def __init__(self, site):
         self._site, self._records = site, site.records
         self._sequences = count(1)
+        self.frames = 0
 
     def publish(self, topics, qos=1, times=1):
         connection = self._site.connect("publisher", 4)
         self._send(connection, topics * times, qos)
         connection.close("disconnect")
+
+    def film(self, frames):
+        """A camera fills the log `other`. Nobody reads its frames."""
+        camera = self._site.connect("camera", 4)
+        for _ in range(frames):
+            self.frames += 1
+            camera.send(camera.codec.publish(sizes.CAMERA, sizes.frame(self.frames)))
+            self._site.settle()
+        camera.close("disconnect")
 
     def _send(self, connection, topics, qos, **properties):
         for start in range(0, len(topics), WINDOW):

@@ -12,6 +12,11 @@ class Readers:
         self._backlogs = {}  # of the readers that have a session
         self._left_ms = {}
 
+    @property
+    def awaited(self):
+        backlogs = (backlog for name, backlog in self._backlogs.items() if self._site.has_session(name))
+        return [message for backlog in backlogs for message in backlog.awaited]
+
     def on_published(self, messages):
         for name, backlog in self._backlogs.items():
             for message in messages:
@@ -22,7 +27,8 @@ class Readers:
         """Connect, and handle everything. With `count`, the link dies after so many messages."""
         site, client = self._site, READERS[name]
         if site.now_ms - self._left_ms.get(name, 0) >= (SESSION_DAYS * DAY_S - HOUR_S) * 1000:
-            self._backlogs[name] = Backlog(site, lambda message: bool(message.qos and client.qos))
+            leftovers = self._backlogs[name].awaited if name in self._backlogs else ()
+            self._backlogs[name] = Backlog(site, lambda message: bool(message.qos and client.qos), leftovers)
         backlog = self._backlogs[name]
         connection = join(site, name, client)
         self._take(backlog, connection.handle(count))

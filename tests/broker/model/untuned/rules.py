@@ -5,24 +5,26 @@ from random import Random
 
 from tests.broker.model.choices import BOOLEANS, dictionaries, either, lists, one_of, some_of
 from tests.broker.model.site.rules import SYNC, in_turn, step
-from tests.broker.model.untuned import layout
+from tests.broker.model.untuned import layout, sizes
 from tests.broker.model.untuned.promises import COPIES
 from tests.broker.model.untuned.publishers import PREFIXES
 from tests.broker.model.untuned.site import UntunedSite
 
 STEPS_PER_RUN = 40
 MAX_MESSAGES = 3000  # a run that has published so many ends early, which bounds its CPU time
+MAX_FRAMES = 300  # likewise
 FILES = {
     "entries": some_of(("plant", "jobs"), max_size=2),
     "command_life_days": one_of(2, 7, 30),
     "is_named": BOOLEANS,
 }
-SETUPS = dictionaries(FILES | {"loop_writes": BOOLEANS, "cache_bytes": one_of(0, 1 << 20)})
+DISKS = {"spare_kib": one_of(None, None, *sizes.SPARE_KIB), "has_backups": BOOLEANS}
+SETUPS = dictionaries(FILES | DISKS | {"loop_writes": BOOLEANS, "cache_bytes": one_of(0, 1 << 20)})
 
 QOS = one_of(0, 1, 1, 2)
 READER, WORKER, DEVICE = (one_of(*clients) for clients in (layout.READERS, layout.WORKERS, layout.FIRMWARE))
 FEW = one_of(0, 1, 2, 5)
-FLOOD = one_of(COPIES + 50)
+FLOOD = one_of(*[COPIES + 50] * 3, 2 * COPIES)
 
 
 def _publish(topics, times=None):
@@ -44,14 +46,18 @@ def _of_one(client, *steps):
 # The days lie on both sides of each limit, and some are just inside it.
 DAYS = one_of(0.5, 1.5, 3, 6.9, 8, 8, 15, 29, 45, 89, 100)
 HOW = one_of("restart", "kill")
-AWAY = either(step("pass_days", DAYS), step("pass_days", DAYS), step("stay_down", HOW, DAYS))
+QUIET = either(step("pass_days", DAYS), step("pass_days", DAYS), step("stay_down", HOW, DAYS))
+BUSY = step("busy_days", one_of(1, 2), one_of(3, 12, sizes.MOST_FRAMES))
+AWAY = either(*[QUIET] * 5, BUSY)
 STOP = either(step("stop", HOW), in_turn(SYNC, step("stop", HOW)))
 READ, JOB, COMMAND = map(_publish, (layout.READINGS, layout.JOBS, layout.COMMANDS))
 VISIT = step("reader_visits", READER)
 ALL_SUBSCRIBE = in_turn(*(step("reader_visits", one_of(name)) for name in layout.READERS))
 CRASH = _of_one(WORKER, ("worker_starts",), JOB, ("worker_works", FEW), ("worker_crashes",))
 ALL_JOBS = step("all_jobs_are_done", WORKER)
-NAME = step("name_group", one_of("reload", "reload", "reload", "restart", "kill"))
+APPLY = one_of("reload", "reload", "reload", "restart", "kill")
+NAME = step("name_group", APPLY)
+EDIT = step("add_entry", APPLY, one_of("plant", "shed", "jobs"))
 NAME_WHILE_WORKING = _of_one(WORKER, JOB, ("worker_works",), NAME, JOB, ("worker_crashes",), ALL_JOBS)
 ALL_CRASH = in_turn(*(step("worker_crashes", one_of(name)) for name in layout.WORKERS))
 RUN = step("firmware_runs", DEVICE)
@@ -75,11 +81,30 @@ GROUPS = (
     [RELAY, in_turn(RELAY, either(RUN, VISIT))],
     [STOP, STOP, AWAY],
 )
+# Every run has an absence that outlasts a time limit and the size limit. Most of its messages get no copies.
+ABSENCE = in_turn(
+    step("publish", one_of([*layout.READINGS, *layout.JOBS]), one_of(0, 0, 0, 1)),
+    step("pass_days", one_of(8, 15, 45)),
+    either(STOP, EDIT, READ),
+    step("busy_days", one_of(1, 1, 1, 1, 2, 3, 9), one_of(sizes.MOST_FRAMES)),
+    either(VISIT, ALL_JOBS),
+)
 
 
 def run(seed):
     """Take the steps of a seed; return the site, and its error or None."""
     return run_with(UntunedSite, GROUPS, SETUPS, seed)
+
+
+def _take(site, steps):
+    for one in steps:
+        site.do(*one)
+
+
+def _go_on(site, rules, random, until_step):
+    publishers, messages = site.parts["publishers"], site.records.messages
+    while len(site.steps) < until_step and len(messages) < MAX_MESSAGES and publishers.frames < MAX_FRAMES:
+        _take(site, random.choice(rules)(random))
 
 
 def run_with(site_type, groups, setups, seed):
@@ -90,11 +115,10 @@ def run_with(site_type, groups, setups, seed):
             for name in random.sample(list(layout.READERS), random.randint(1, 3)):
                 site.do("reader_visits", name)
             if not site.harness.file.is_named:
-                for one in either(NAME_WHILE_WORKING, CRASH, JOB)(random):
-                    site.do(*one)
-            while len(site.steps) < STEPS_PER_RUN and len(site.records.messages) < MAX_MESSAGES:
-                for one in random.choice(rules)(random):
-                    site.do(*one)
+                _take(site, either(NAME_WHILE_WORKING, CRASH, JOB)(random))
+            _go_on(site, rules, random, random.randrange(STEPS_PER_RUN - 10))
+            _take(site, ABSENCE(random))
+            _go_on(site, rules, random, STEPS_PER_RUN)
             site.do("balance")
         except Exception as error:  # noqa: BLE001  it is returned
             return site, error

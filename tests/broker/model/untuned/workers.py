@@ -17,6 +17,11 @@ class Workers:
     def _is_named(self):
         return self._site.harness.file.is_named
 
+    @property
+    def awaited(self):
+        has_group = self._is_named or any(map(self._site.has_session, WORKERS))
+        return self._backlog.awaited if has_group else []
+
     def on_published(self, messages):
         for job in (message for message in messages if message.topic in JOBS):
             self._backlog.add(job, is_owed=self._is_named or self._has_lasting_member)
