@@ -18,7 +18,7 @@ from time import monotonic, time
 from unittest.mock import patch
 
 from tests.alarms import plant
-from tests.bridge import gateway_outages, twin_subscriber
+from tests.bridge import gateway_absences, gateway_outages, twin_subscriber
 from tests.bridge.topologies import runs as topologies
 from tests.broker.model import runs as delivery
 from tests.history.changing_site import runs as changing_site
@@ -41,6 +41,7 @@ KINDS = {
     "edits": edits.failure_of,
     "edits-ledger": edits_ledger.failure_of,
     "gateway": gateway_outages.failure_of,
+    "gateway-absences": gateway_absences.failure_of,
     "reports": reports.failure_of,
     "sparkplug": random_node.failure_of,
     "topologies": topologies.failure_of,
@@ -51,6 +52,7 @@ COMBINED = {
     None: ["simulation", "site", "untuned"],
     "cluster": ["cluster", "untuned-cluster"],
     "edits": ["edits", "edits-ledger"],
+    "gateway": ["gateway", "gateway-absences"],
 }
 DEFAULT_DURATION_S = 600
 MAX_CPU_S = 900  # for one seed, which may be a whole matrix; only an endless loop takes so long
