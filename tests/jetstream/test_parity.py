@@ -2,6 +2,7 @@
 
 import copy
 import json
+import os
 import time
 from contextlib import suppress
 
@@ -10,6 +11,7 @@ import pytest
 from tests.harness.broker_process import wait_until
 from tests.harness.http import ask
 from tests.harness.publisher import publish_all
+from tests.harness.raw_client import RawClient
 from tests.jetstream.sites import Site, succeed
 
 LEVEL = {"time_field": "ts", "fields": {"level": {}}}
@@ -199,3 +201,27 @@ def test_a_site_gives_the_same_answers_on_both_engines_throughout_its_life(tmp_p
         for step in STEPS:
             step(life)
             life.check(step.__name__)
+
+
+@pytest.mark.weekly
+@pytest.mark.parametrize("is_cluster", [False, True])
+def test_the_size_limit_of_other_waits_for_a_backlog_and_for_nothing_else_on_both_engines(tmp_path, is_cluster):
+    """The limit is the real one, so the disk needs 3 GiB of free space to have room."""
+    frames, readings = [os.urandom(512 * 1024) for _ in range(16)], [b"%d" % number for number in range(1500)]
+    with Site(tmp_path, [], is_cluster=is_cluster) as site:
+        site.start()
+        first, last = site.nodes[0], site.nodes[-1]
+        publish_all(first.port, "yard/camera", frames * 8, window=4)  # 64 MiB for which nobody waits
+        with RawClient.connected(last.port, "display", clean=False) as display:
+            display.subscribe(("shed/#", 0))  # flood protection makes no copies for QoS 0
+        publish_all(first.port, "shed/level", readings)
+        publish_all(first.port, "yard/camera", frames * 38, window=4)  # 304 MiB
+
+        def start_offset():
+            return ask(first, "logs/other")["log_start_offset"]
+
+        wait_until(start_offset, every=0.2)
+        time.sleep(3)  # further rounds of retention
+        with RawClient.connected(first.port, "display", clean=False) as display:
+            assert [message.payload for message in display.messages(len(readings))] == readings
+        wait_until(lambda: start_offset() > len(frames) * 8 + len(readings), every=0.2)

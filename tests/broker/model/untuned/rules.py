@@ -24,7 +24,7 @@ SETUPS = dictionaries(FILES | DISKS | {"loop_writes": BOOLEANS, "cache_bytes": o
 QOS = one_of(0, 1, 1, 2)
 READER, WORKER, DEVICE = (one_of(*clients) for clients in (layout.READERS, layout.WORKERS, layout.FIRMWARE))
 FEW = one_of(0, 1, 2, 5)
-FLOOD = one_of(*[COPIES + 50] * 3, 2 * COPIES)
+FLOOD = one_of(*[COPIES + 50] * 5, 2 * COPIES)
 
 
 def _publish(topics, times=None):
@@ -86,7 +86,7 @@ ABSENCE = in_turn(
     step("publish", one_of([*layout.READINGS, *layout.JOBS]), one_of(0, 0, 0, 1)),
     step("pass_days", one_of(8, 15, 45)),
     either(STOP, EDIT, READ),
-    step("busy_days", one_of(1, 1, 1, 1, 2, 3, 9), one_of(sizes.MOST_FRAMES)),
+    step("busy_days", one_of(*[1] * 9, 2, 3, 9), one_of(sizes.MOST_FRAMES)),
     either(VISIT, ALL_JOBS),
 )
 
