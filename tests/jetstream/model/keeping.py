@@ -1,7 +1,7 @@
 """Judge what retention deletes and keeps in a cluster. See `tests.broker.model.untuned.keeping` for the rule.
 
-The room is a tenth of the servers' free store. The bounds are coarser than a single broker's: all logs count as awaited
-when a deletion is judged, and one awaited message lets its log keep everything.
+The room is a tenth of the servers' free store, without their reserve. The bounds are coarser than a single broker's:
+all logs count as awaited when a deletion is judged, and one awaited message lets its log keep everything.
 """
 
 from highway.jetstream.names import LOG_PREFIX, log_of
@@ -10,6 +10,7 @@ from tests.broker.model.untuned.keeping import SHARE_OF_FREE, days_of
 from tests.broker.model.untuned.layout import DAY_S
 from tests.jetstream.model.streams import Stream
 
+_SHARE_OF_RESERVE = 8  # logs leave an eighth of a small store free
 _LEAST_KEPT = 0.75  # of a size limit, which deletes an eighth more than it must, in runs of messages
 
 
@@ -40,12 +41,18 @@ class ClusterKeeping:
         self.least_free_bytes = min(self.least_free_bytes, self._world.free_bytes)
 
     def check_kept(self):
+        unawaited = self.unawaited_logs()
+        assert not unawaited, f"kept too long: nobody waits for the log {unawaited[0]}"
+
+    def unawaited_logs(self):
+        """Return the logs that are beyond their limits, although nobody waits for them."""
         places = (message.place for message in self._awaited() if message.place)
         awaited = {log for log, offset in places if self._harness.has_stored(log, offset)}
-        for log, stream in self._logs().items():
-            has_old = any(self._is_old(log, one, late_days=0.1) for one in self._with_records(stream))
-            is_beyond = has_old or _size_of(stream) > self._limit_of(log)
-            assert log in awaited or not is_beyond, f"kept too long: nobody waits for the log {log}"
+        return [log for log, stream in self._logs().items() if log not in awaited and self._is_beyond(log, stream)]
+
+    def _is_beyond(self, log, stream):
+        has_old = any(self._is_old(log, one, late_days=0.1) for one in self._with_records(stream))
+        return has_old or _size_of(stream) > self._limit_of(log)
 
     def _deleting(self, stream, doomed):
         name = stream.config["name"]
@@ -58,7 +65,8 @@ class ClusterKeeping:
                 self._faults.append(f"deleted early: the log {log} up to its stream message {doomed[-1].sequence}")
         # A node's figure of the free store is some seconds old.
         self.least_free_bytes = min(self.least_free_bytes, self._world.free_bytes)
-        room = min(self._most_bytes, self.least_free_bytes / SHARE_OF_FREE)
+        reserve_bytes = (self._world.store_bytes or 0) / _SHARE_OF_RESERVE
+        room = min(self._most_bytes, (self.least_free_bytes - reserve_bytes) / SHARE_OF_FREE)
         if sum(self._most_excess(*item) for item in self._logs().items()) > room:
             for message in (message for one in doomed for message in self._messages[name, one.sequence]):
                 message.is_displaced = True

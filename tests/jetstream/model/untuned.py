@@ -12,6 +12,7 @@ from tests.jetstream.model.rules import ELECT
 
 CLUSTERS = {"nodes": one_of(2, 2, 3), "lagging_replicas": BOOLEANS, "spare_kib": rules.DISKS["spare_kib"]}
 SETUPS = dictionaries(rules.FILES | CLUSTERS)
+SPARED_LOOK_S = 33  # a log that has spared a backlog is looked at again after this time
 LOSE_NODE = step("lose_node", one_of(0, 1, 2), one_of(0, 0, TAKEOVER_S))
 GROUPS = (
     *rules.GROUPS,
@@ -37,6 +38,12 @@ class UntunedClusterSite(OnCluster, UntunedSite):
 
     def _leap(self, seconds):
         self.harness.world.leap(seconds)
+
+    def _let_retention_work(self):
+        self.wait(*self.retention_pauses_s)
+        if self.keeping.unawaited_logs():  # otherwise, the pause would only cost polls
+            self.wait(SPARED_LOOK_S)
+        self.keeping.check_kept()
 
     def lose_node(self, number, downtime_s):
         """Kill one node, and start it again. The clients of the other nodes stay connected."""

@@ -25,7 +25,7 @@ _SITE_BYTES = 1900 * KIB
 _BACKUP_BYTES = 270 * KIB
 _SCALED = (
     "highway.storage.log.spared.MOST_BYTES",
-    "highway.storage.log.spared._LEAST_BYTES",
+    "highway.storage.log.backlogs.LEAST_BYTES",
     "highway.storage.log.segment_sizes._MIN_STEP_BYTES",
     "highway.storage.log.segment_sizes._BURST_BYTES",
 )
