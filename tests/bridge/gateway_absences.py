@@ -33,7 +33,7 @@ class Life:
         site.gateway.filesystem.capacity = sizes.disk_bytes(spare_kib, has_backups=has_backups)
         site.entries |= set(chance.choice([[], ["plant"], ["plant"], ["plant", "shed"]]))
         self._backups = sizes.Backups() if has_backups else None
-        self.keeping = Keeping(site.gateway, self._awaited, site.patches, sizes.SCALE)
+        self.keeping = Keeping(site.gateway, self._awaited, site.patches)
         self._messages, self._frames = [], count()
         self._owed = {name: set() for name in FILTERS}
         self._just_sent = {name: set() for name in FILTERS}  # a kill may rewind a forwarder to them

@@ -32,6 +32,8 @@ _TIMED = ("bridge.bridge", "forwarding.forwarder", "forwarding.policy")
 
 
 class _InMemory(BrokerHarness):
+    scale, most_room_bytes = sizes.SCALE, sizes.MOST_ROOM_BYTES // sizes.SCALE
+
     def __init__(self, clock):
         storage = replace(SMALL, scrub_rate=0, journal_file_bytes=128 * 1024, checkpoint_bytes=sizes.CHECKPOINT_BYTES)
         super().__init__(Path("/data"), clock=clock, filesystem=SimulatedFileSystem(), storage=storage)

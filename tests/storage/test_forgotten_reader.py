@@ -14,7 +14,7 @@ from tests.harness.clock import ManualClock
 from tests.harness.commands import highway
 from tests.harness.machine import needs_root
 
-pytestmark = [pytest.mark.slow, needs_root]
+pytestmark = [pytest.mark.slow, pytest.mark.weekly, needs_root]
 
 DISK_MIB = 160
 DAYS, DAY_S = 91, 86_400

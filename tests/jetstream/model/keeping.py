@@ -15,9 +15,9 @@ _LEAST_KEPT = 0.75  # of a size limit, which deletes an eighth more than it must
 
 
 class ClusterKeeping:
-    def __init__(self, harness, awaited, patches, scale):
+    def __init__(self, harness, awaited, patches):
         self._harness, self._world, self._awaited = harness, harness.world, awaited
-        self._other_bytes, self._most_bytes = sizes.OTHER_BYTES / scale, sizes.MOST_ROOM_BYTES / scale
+        self._other_bytes, self._most_bytes = sizes.OTHER_BYTES / harness.scale, harness.most_room_bytes
         self._messages = {}  # by the stream and the sequence number, if that stream message has records
         self._faults = []
         self.least_free_bytes = self._world.free_bytes

@@ -10,8 +10,7 @@ from tests.jetstream.model.cluster_site import TAKEOVER_S, OnCluster
 from tests.jetstream.model.keeping import ClusterKeeping
 from tests.jetstream.model.rules import ELECT
 
-CLUSTERS = {"nodes": one_of(2, 2, 3), "lagging_replicas": BOOLEANS, "spare_kib": rules.DISKS["spare_kib"]}
-SETUPS = dictionaries(rules.FILES | CLUSTERS)
+SETUPS = dictionaries(rules.FILES | rules.SPACES | {"nodes": one_of(2, 2, 3), "lagging_replicas": BOOLEANS})
 SPARED_LOOK_S = 33  # a log that has spared a backlog is looked at again after this time
 LOSE_NODE = step("lose_node", one_of(0, 1, 2), one_of(0, 0, TAKEOVER_S))
 GROUPS = (

@@ -42,10 +42,13 @@ class Excess(NamedTuple):
 
 
 class Keeping:
-    """`awaited` returns the messages that a reader may still wait for. The harness has a `SimulatedFileSystem`."""
+    """`awaited` returns the messages that a reader may still wait for.
 
-    def __init__(self, harness, awaited, patches, scale):
-        self._harness, self._awaited, self._scale = harness, awaited, scale
+    The harness must have a `SimulatedFileSystem`, the `scale` of its sizes, and its `most_room_bytes`.
+    """
+
+    def __init__(self, harness, awaited, patches):
+        self._harness, self._awaited, self._scale = harness, awaited, harness.scale
         self._records = defaultdict(dict)  # by log and offset: the time, and the message if a reader may want it
         self._faults = []
         self.least_free_bytes = self._free_bytes
@@ -121,7 +124,7 @@ class Keeping:
 
     def _room(self, backlogs, free_bytes):
         free_bytes -= sum(one.pinned_bytes for one in backlogs)
-        return max(0, min(sizes.MOST_ROOM_BYTES / self._scale, free_bytes / SHARE_OF_FREE))
+        return max(0, min(self._harness.most_room_bytes, free_bytes / SHARE_OF_FREE))
 
     def _cost(self, segments):
         return sum(max(one.length, sizes.LEAST_SEGMENT_BYTES // self._scale) for one in segments)

@@ -71,14 +71,21 @@ def settings_of(file):
 
 
 class FileConfiguration:
-    """Gives a harness of a `Site` its logs and settings from a `File`. For `is_scaled`, see `sizes`."""
+    """Gives a harness of a `Site` its logs and settings from a `File`.
 
-    def __init__(self, *callbacks, entries=(), command_life_days=7, is_named=False, is_scaled=False, **options):
+    For `is_scaled`, see `sizes`. Without `has_room`, readers depend on the copies of flood protection.
+    """
+
+    def __init__(self, *callbacks, entries=(), command_life_days=7, is_named=False, **options):
+        is_scaled, has_room = options.pop("is_scaled", False), options.pop("has_room", True)
         self.scale = sizes.SCALE if is_scaled else 1
+        self.most_room_bytes = sizes.MOST_ROOM_BYTES // self.scale * has_room
         self.file = File(tuple(entries), command_life_days, is_named, options.get("nodes", 0))
         super().__init__(*callbacks, **options)
         if is_scaled:
             sizes.scale_constants(self._patches)
+        if not has_room:
+            self._patches.setattr("highway.storage.log.spared.MOST_BYTES", 0)
 
     def _configure_logs(self):
         settings = settings_of(self.file)

@@ -18,8 +18,10 @@ FILES = {
     "command_life_days": one_of(2, 7, 30),
     "is_named": BOOLEANS,
 }
-DISKS = {"spare_kib": one_of(None, None, *sizes.SPARE_KIB), "has_backups": BOOLEANS}
-SETUPS = dictionaries(FILES | DISKS | {"loop_writes": BOOLEANS, "cache_bytes": one_of(0, 1 << 20)})
+SPACES = {"spare_kib": one_of(None, None, *sizes.SPARE_KIB), "has_room": one_of(True, True, True, False)}
+SETUPS = dictionaries(
+    FILES | SPACES | {"has_backups": BOOLEANS, "loop_writes": BOOLEANS, "cache_bytes": one_of(0, 1 << 20)}
+)
 
 QOS = one_of(0, 1, 1, 2)
 READER, WORKER, DEVICE = (one_of(*clients) for clients in (layout.READERS, layout.WORKERS, layout.FIRMWARE))

@@ -48,7 +48,7 @@ class UntunedSite(BaseSite):
 
     def __init__(self, **setup):
         super().__init__(**setup)
-        self.keeping = self.keeping_type(self.harness, self._awaited, self.harness._patches, self.harness.scale)
+        self.keeping = self.keeping_type(self.harness, self._awaited, self.harness._patches)
 
     def close(self):
         del self.keeping

@@ -1,4 +1,4 @@
-"""An absence really lets retention work. Otherwise the seeds would pass without testing its copies."""
+"""An absence really lets retention work. Otherwise the seeds would pass without testing the room and the copies."""
 
 from contextlib import closing
 
@@ -14,8 +14,8 @@ pytestmark = pytest.mark.slow
 @pytest.mark.parametrize("site_type", [UntunedSite, pytest.param(UntunedClusterSite, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("absence", [("pass_days",), ("stay_down", "restart"), ("stay_down", "kill")])
 @pytest.mark.parametrize(("days", "emptied"), [(6.9, set()), (8, {"jobs"}), (100, {"jobs", "other"})])
-def test_an_absence_empties_the_logs_whose_retention_has_passed(site_type, absence, days, emptied):
-    with closing(site_type(entries=["jobs"], is_named=True)) as site:
+def test_without_room_an_absence_empties_the_logs_whose_retention_has_passed(site_type, absence, days, emptied):
+    with closing(site_type(entries=["jobs"], is_named=True, has_room=False)) as site:
         site.do("publish", ["jobs/mail", "shed/level"], 1, 5)
         site.do(*absence, days)
         logs = site.harness.storage.logs
