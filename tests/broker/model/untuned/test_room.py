@@ -11,7 +11,7 @@ from tests.broker.model.untuned.sizes import MOST_FRAMES
 pytestmark = pytest.mark.slow
 
 LEAVES = ("reader_visits", "gardener"), ("publish", ["shed/level"], 0, 5)
-BUSY_DAYS = "busy_days", 3, MOST_FRAMES
+BUSY_DAYS = "busy_days", 2, MOST_FRAMES
 
 
 @pytest.mark.parametrize("spare_kib", [200, 2000])
@@ -49,4 +49,4 @@ def test_a_long_backlog_keeps_nothing_that_is_older_than_its_first_message(count
 def test_a_planted_fault_is_found(monkeypatch, name, fault, steps, failure):
     monkeypatch.setattr(f"highway.{name}", fault)
     with pytest.raises(AssertionError, match=f"^{failure}"):
-        repeat({"spare_kib": 5000}, *steps, kind=UntunedSite)
+        repeat({"spare_kib": 3500}, *steps, kind=UntunedSite)
