@@ -10,7 +10,7 @@ from highway.broker.history_logs import is_history_log
 from highway.cli.clients.admin_socket import ask
 from highway.cli.console.exits import CommandError, Exit
 from highway.cli.console.nouns import Noun
-from highway.cli.console.output import json_option, number, print_objects, remark, size
+from highway.cli.console.output import json_option, number, print_objects, remark, size, wants_json
 from highway.cli.console.positions import POSITION
 from highway.cli.console.terminal import say
 from highway.cli.installation.config_search import broker_options
@@ -38,12 +38,18 @@ def show_plan(data_dir: Path, log: str | None, before: str | None) -> None:
     """Print what would be deleted now from LOG or from all logs: segments, records, bytes and offsets.
 
     Without --before, the command shows the data that exceeds `retention` or a size limit. The broker deletes this
-    data within `storage.reaper_interval`.
+    data within `storage.reaper_interval`. A second table shows the backlogs, which are kept beyond a default limit
+    because a reader waits for them. With --json, the command prints only deletions; `highway log list --json` has each
+    log's `backlog`.
     """
     if before is not None and log is None:
         raise click.UsageError("--before needs a LOG")
     planned = ask(data_dir, "GET", "retention", log=log, before=before)
+    backlogs = [] if before is not None or wants_json() else _backlogs(data_dir, log)
     print_objects(planned, _row, _NOTHING)
+    if backlogs:
+        say("\nkept beyond the default limits, because a reader waits:")
+        print_objects(backlogs, _backlog_row)
     for warning in dict.fromkeys(deletion["warning"] for deletion in planned if "warning" in deletion):
         remark(warning)
 
@@ -83,6 +89,21 @@ def trim(data_dir: Path, log: str, before: str, *, apply_it: bool) -> None:
         raise CommandError("nothing was deleted; use --apply to delete", Exit.REFUSED)
     ask(data_dir, "POST", "retention/trim", **query)
     say("deleted", err=True)
+
+
+def _backlogs(data_dir: Path, name: str | None) -> list[dict[str, Any]]:
+    logs = ask(data_dir, "GET", "topics")
+    return [log["backlog"] | {"log": log["log"]} for log in logs if log.get("backlog") and name in (None, log["log"])]
+
+
+def _backlog_row(backlog: dict[str, Any]) -> dict[str, str]:
+    return {
+        "LOG": backlog["log"],
+        "RECORDS": number(backlog["records"]),
+        "BYTES": size(backlog["bytes"]),
+        "OFFSETS": f"{backlog['from_offset']}..{backlog['to_offset'] - 1}",
+        "KEPT FOR": backlog["reader"],
+    }
 
 
 def _row(deletion: dict[str, Any]) -> dict[str, str]:

@@ -52,7 +52,7 @@ function buttonsOf({ bridge, state, set_aside: deadLetters, waiting }, outcome) 
     deadLetters + waiting > 0 && actionButton("Retry", bridge, { onclick: retry, title: "Send the rejected messages and dead letters again" }),
     state === "paused" || state === "stopped"
       ? actionButton("Resume", bridge, { onclick: send("resume", `${bridge} is resumed.`) })
-      : actionButton("Pause", bridge, { onclick: send("pause", `${bridge} is paused. Its messages wait in their logs until retention deletes them.`) }),
+      : actionButton("Pause", bridge, { onclick: send("pause", `${bridge} is paused. Its messages wait in their logs, even beyond a default retention limit if there is room.`) }),
   ];
 }
 

@@ -22,8 +22,9 @@ from highway.metrics.histogram import quantile
 from highway.server.health.census import MAX_CANDIDATES, Depth
 from highway.server.health.findings import Health
 from highway.server.http.lists.client_ranks import ClientRanks
+from highway.server.http.models import Backlog
 from highway.server.reloader import Reloader
-from highway.storage import RETENTION, SKIPPED, LogTotals
+from highway.storage import RETENTION, SKIPPED, LogTotals, Spared
 from highway.tasks import Regular
 
 from .drops import Drops
@@ -246,4 +247,17 @@ def describe_log(broker: Broker, feed: Feed, totals: LogTotals) -> dict[str, Any
         "retention": " or ".join(limits) or UNLIMITED,
         "retention_ms": settings.retention_ms,
         "retention_bytes": settings.retention_bytes,
+        "backlog": _backlog(broker.core.storage.spared.get(feed.log.name)),
     }
+
+
+def _backlog(spared: Spared | None) -> Backlog | None:
+    if spared is None or not spared.records:
+        return None
+    return Backlog(
+        reader=spared.reader,
+        records=spared.records,
+        bytes=spared.bytes,
+        from_offset=spared.from_offset,
+        to_offset=spared.to_offset,
+    )
