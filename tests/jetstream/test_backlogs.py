@@ -12,8 +12,8 @@ from highway.jetstream import backlogs, retention
 from highway.server.cluster.shared_topics import _ends_sparing
 from highway.storage_access.callbacks import result_of
 from tests.broker.flood_protection.awaited_messages import wake
+from tests.jetstream.floods import LIMIT, command, flood, limit, sleep
 from tests.jetstream.nodes import run_until
-from tests.jetstream.test_retention import LIMIT, command, flood, limit, sleep
 
 COMMANDS = [b"%d" % number for number in range(10)]
 

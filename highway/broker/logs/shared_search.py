@@ -18,6 +18,7 @@ from highway.broker.topic_tables import TopicCache, TopicMap
 from highway.broker.turns import let_others_run
 from highway.errors import OffsetNotFoundError, StorageError
 from highway.foundations.coroutines import answer_to
+from highway.foundations.matching import matches
 from highway.storage import FLAG_QOS_MASK, Columns, Log, Record, RecordBatch
 
 from .feed import NO_LIMIT, Feed
@@ -36,6 +37,21 @@ async def batches_at(log: Log, offset: int, topic_filters: frozenset[bytes]) -> 
     if isinstance(found, StorageError):
         raise found
     return found
+
+
+async def first_match(log: Log, topic_filter: bytes, offsets: range) -> int:
+    """Return the first of these offsets whose message matches a filter, or their end. Raises StorageError."""
+    offset, topic_filters = offsets.start, frozenset([topic_filter])
+    while offset < offsets.stop and (batches := await batches_at(log, offset, topic_filters)):
+        for batch in batches:
+            columns = batch.columns()
+            matching = {name for name in set(columns.topics) if matches(topic_filter, name)}
+            for at, name in zip(columns.offsets, columns.topics, strict=True):
+                if at >= offset and name in matching:
+                    return min(at, offsets.stop)
+            offset = batch.end_offset
+            await let_others_run()
+    return offsets.stop
 
 
 @dataclass(slots=True, eq=False)
