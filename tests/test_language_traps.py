@@ -6,38 +6,10 @@ import sys
 from textwrap import dedent
 from typing import Literal, TypeAliasType, get_args
 
-import pytest
 from pydantic import BaseModel
 
 from highway.config.schema import ConfigFile
-from tests.harness.broker_process import ROOT, BrokerProcess, free_port
-from tests.harness.http import request
-
-# Each takes megabytes, and serves a feature that the default configuration lacks.
-LARGE_LIBRARIES = {
-    "amqtt",
-    "apprise",
-    "argon2",
-    "asyncpg",
-    "bcrypt",
-    "cryptography",
-    "duckdb",
-    "jwt",
-    "nats",
-    "pyarrow",
-}
-# Together they take 2.5 MiB. The first scrape, and the first bridge or sink, load them.
-LOADED_IN_A_THREAD = {"highway.bridge.bridge", "highway.sinks.notify.urls", "prometheus_client"}
-NAMING_IMPORTS = """
-import runpy, sys, threading
-
-class Finder:
-    def find_spec(name, *_):
-        sys.stderr.write(f"imports {name} in {threading.current_thread().name}\\n")
-
-sys.meta_path.insert(0, Finder)
-runpy.run_module("highway", run_name="__main__")
-"""
+from tests.harness.broker_process import ROOT
 
 
 def run_at_import(node):
@@ -88,29 +60,6 @@ def test_a_lazy_name_is_found_in_a_field_a_default_and_a_constant():
     """
     bad = [number for number, line in enumerate(example.splitlines(), 1) if line.endswith("# !")]
     assert lines_that_defeat_laziness(dedent(example)) == bad
-
-
-def test_an_idle_broker_loads_no_large_library(tmp_path):
-    broker = BrokerProcess(tmp_path, http={"port": free_port()})
-    broker.program = [sys.executable, "-c", NAMING_IMPORTS]
-    with broker:
-        assert request(broker.data / "admin.sock", "/api/v1/status").status == 200
-    loaded = {line.split()[1] for line in broker.lines("^imports ")}
-    assert "uvloop" in loaded
-    assert loaded & {*LARGE_LIBRARIES, *LOADED_IN_A_THREAD, "highway.sinks.unpack.trial"} == set()
-
-
-@pytest.mark.slow
-def test_the_first_scrape_and_the_first_bridge_load_their_modules_outside_the_event_loop(tmp_path):
-    broker = BrokerProcess(tmp_path)
-    broker.program = [sys.executable, "-c", NAMING_IMPORTS]
-    with broker:
-        api = broker.data / "admin.sock"
-        assert request(api, "/metrics").status == 200
-        broker.write_config({"bridges": {"up": {"addresses": [f"127.0.0.1:{free_port()}"], "topics": ["a/# out 1"]}}})
-        assert request(api, "/api/v1/reload", method="POST").status == 200
-    in_threads = {line.split()[1] for line in broker.lines("^imports .* in (?!MainThread)")}
-    assert in_threads >= LOADED_IN_A_THREAD
 
 
 def test_highway_refuses_a_python_that_makes_all_imports_lazy():

@@ -53,6 +53,8 @@ SPARE_BYTES = 256 * 1024 * 1024
 # broker, typically a gateway, may not have SPARE_BYTES, so it collects whenever it has grown by SMALL_STEP_BYTES.
 FEW_OBJECTS = 110_000
 SMALL_STEP_BYTES = 4 * 1024 * 1024
+# Allowed in addition for each module that is loaded on demand. The HTTP API alone has nearly FEW_OBJECTS.
+OBJECTS_PER_MODULE = 500
 
 _MIDDLE_GENERATION = 1
 _NEVER = 2**31 - 1
@@ -70,6 +72,7 @@ class Collector:
         # The peak client count sets the allowance, because Python keeps the memory after a fleet has shrunk.
         self._most_clients = 0
         self._objects_at_start = sys.getallocatedblocks()
+        self._modules_at_start = len(sys.modules)
         self._bytes_at_start = resident_bytes()
         self._survivors = 0  # objects left after the last full collection
         self._surviving_bytes = 0
@@ -110,7 +113,9 @@ class Collector:
 
     def _allowed_bytes(self, objects: int) -> int:
         """Return the memory above which a full collection is due."""
-        if 0 < objects < self._objects_at_start + FEW_OBJECTS:  # with PYTHONMALLOC=malloc, Python always counts 0
+        of_code = (len(sys.modules) - self._modules_at_start) * OBJECTS_PER_MODULE
+        # With PYTHONMALLOC=malloc, Python always counts 0.
+        if 0 < objects < self._objects_at_start + of_code + FEW_OBJECTS:
             return max(self._bytes_at_start, self._surviving_bytes) + SMALL_STEP_BYTES
         explained_bytes = self._bytes_at_start + SPARE_BYTES + self._most_clients * BYTES_PER_CLIENT
         return max(explained_bytes, 2 * self._surviving_bytes)

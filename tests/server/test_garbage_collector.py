@@ -11,6 +11,7 @@ from highway.server.garbage_collector import (
     COUNT_INTERVAL_S,
     FEW_OBJECTS,
     OBJECTS_PER_CLIENT,
+    OBJECTS_PER_MODULE,
     QUIET_INTERVAL_S,
     SMALL_STEP_BYTES,
     SPARE_OBJECTS,
@@ -114,6 +115,13 @@ def test_objects_that_hold_much_memory_are_collected(process, objects):
     assert not process.frees_old_cycles(objects)
     process.resident_bytes += 1
     assert process.frees_old_cycles(objects)
+
+
+def test_code_that_is_loaded_on_demand_does_not_end_the_small_steps(process, monkeypatch):
+    for number in range(200):
+        monkeypatch.setitem(sys.modules, f"loaded_{number}", sys)
+    process.resident_bytes += SMALL_STEP_BYTES + 1
+    assert process.frees_old_cycles(AT_START + 200 * OBJECTS_PER_MODULE + FEW_OBJECTS - 1)
 
 
 def test_a_broker_with_few_objects_collects_after_each_small_step_of_growth(process):

@@ -27,7 +27,7 @@ class Trial(NamedTuple):
 async def try_unpacking(broker: Broker, name: str, section: SinkSection) -> Trial | None:
     """Unpack a sink's newest source message as a dry run; None if there is no message. Raises HighwayError."""
     core = broker.core
-    decoder = format_of(core, name, section)
+    decoder = await format_of(core, name, section)
     topic_filters = frozenset(topic_filter.encode() for topic_filter in section.topics)
 
     def is_wanted(record: Record) -> bool:

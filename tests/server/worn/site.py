@@ -49,6 +49,7 @@ class Site(AsyncExitStack):
     async def _serve(self):
         with _charged_to(JOBS):
             reloader, self._http = await self._running.enter_async_context(_serving(self._own))
+            await self._http.load()
         self.broker = reloader.broker
 
     async def crash(self):

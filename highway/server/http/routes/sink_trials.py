@@ -8,6 +8,7 @@ from pydantic import AfterValidator, BaseModel, Field, ValidationError
 from highway.config.forwarders.sinks import SinkSection
 from highway.config.forwarders.unpack import DescriptorsError, UnpackSection
 from highway.config.sections import valid_filter
+from highway.foundations.imports import load_module
 from highway.server.http import models
 from highway.server.http.api import Api
 from highway.server.http.authorisation import require_unix_socket
@@ -29,6 +30,7 @@ async def try_sink(api: Api, request: web.Request) -> web.Response:
     """Show what an `unpack` sink makes of the newest stored message on its topics, and store nothing."""
     require_unix_socket(request)
     section = _section_in(await request.read())
+    await load_module("highway.sinks.unpack.trial")
     try:
         trial = await try_unpacking(api.broker, request.match_info["sink"], section)
     except TargetError as error:
