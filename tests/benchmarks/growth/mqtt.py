@@ -8,6 +8,7 @@ from functools import partial
 from tests.benchmarks.growth import row
 from tests.benchmarks.growth.row import ALL, ONE
 from tests.benchmarks.growth.sites import COLD, WARM, tenth_of
+from tests.harness import packets5
 from tests.harness.raw_client5 import RawClient5
 
 ROWS = []
@@ -364,6 +365,16 @@ def replay_all_logs(site):
 @operation(ONE)
 def fetch(site):
     _time_subscriptions(site, "$fetch/0/meter/busy", 1)
+
+
+@operation(ALL, filters=1000)
+def fetch_with_many_pending_requests(site):
+    client = RawClient5.connected(site.port, "fetcher")
+    client.subscribe(("answers", 0))
+    request = packets5.publish("$fetch/0/meter/busy", b"", response_topic="answers")
+    with site.timing():
+        client.send(request * site.sizes.filters)
+        assert all(b"kwh" in answer.payload for answer in client.messages(site.sizes.filters))
 
 
 @operation(ONE)
