@@ -7,6 +7,7 @@ import pytest
 from highway.cli.console.exits import Exit
 from highway.server.http.routes.user_sessions import MAX_LISTED
 from tests.harness.access import SiteBroker, add_users
+from tests.harness.broker_process import wait_until
 from tests.harness.commands import highway
 from tests.harness.http import ask, request
 from tests.harness.stored_state import copy_session
@@ -62,6 +63,21 @@ def test_a_name_matches_only_itself_and_a_star_matches_no_anonymous_client(site)
     assert clients_at(site) == {"acme-1", "acme-2", "other", "anonymous"}
     drop(site, "*", "--apply")
     assert clients_at(site) == {"anonymous"}
+
+
+def test_a_user_s_sessions_are_found_after_they_begin_end_and_pass_to_another_user(site, logins):
+    def clients_of(user):
+        return [session["client"] for session in ask(site, f"user-sessions?user={user}")["sessions"]]
+
+    assert clients_of("acme") == ["acme"]
+    site.client("new", clean=False, **logins["acme"]).disconnect()
+    site.client("acme", **logins["acme"]).disconnect()
+    site.client("passed", clean=False, **logins["acme-1"]).disconnect()
+    wait_until(lambda: clients_of("acme") == ["new"])
+    assert clients_of("acme-1") == ["acme-1", "passed"]
+    assert site.run("sessions", "drop", "passed").code == 0
+    site.client("passed", clean=False, **logins["acme"]).disconnect()
+    assert (clients_of("acme"), clients_of("acme-1")) == (["new", "passed"], ["acme-1"])
 
 
 def test_an_unclear_request_drops_nothing(site):

@@ -71,7 +71,7 @@ async def _visit(broker: Broker, request: web.Request, *, drops: bool) -> web.Re
     listed: list[models.UserSession] = []
     count = online = 0
     deadline = time.monotonic() + _DROPPING_S
-    async for client_id in in_turns(list(broker.sessions)):
+    async for client_id in in_turns(await _candidates(broker, users)):
         session = broker.sessions.get(client_id)  # it may have ended, or passed to another user
         if session is None or not _belongs_to(users, user := user_of(session) or ""):
             continue
@@ -85,6 +85,16 @@ async def _visit(broker: Broker, request: web.Request, *, drops: bool) -> web.Re
             if time.monotonic() >= deadline:
                 break
     return _answer(count, online, listed)
+
+
+async def _candidates(broker: Broker, users: str | UserPrefix) -> list[str]:
+    """Return the client ids of at least all sessions of `users`."""
+    if isinstance(users, UserPrefix):
+        return list(broker.sessions)
+    index = broker.sessions.by_user()
+    while index.build_step():  # noqa: ASYNC110  each step works
+        await asyncio.sleep(0)
+    return index.client_ids(users)
 
 
 def _belongs_to(users: str | UserPrefix, user: str) -> bool:
