@@ -180,6 +180,30 @@ def test_an_alarm_ends_when_its_sensor_is_forgotten_or_no_longer_watched(site):
         assert site.states() == [("road/2", state)]
 
 
+@pytest.mark.parametrize("set_back_s", [0, 3600], ids=["steady clock", "clock set back"])
+def test_a_forgotten_sensor_stays_forgotten_after_kills_and_usually_needs_no_new_file(site, tmp_path, set_back_s):
+    site.send("road/1", "road/2")
+    site.run(site.watch.store())
+    before = (tmp_path / "DEVICES").read_bytes()
+    site.clock.step(-set_back_s)
+    assert site.run(site.watch.forget(b"road/1")) == 1
+    assert ((tmp_path / "DEVICES").read_bytes() == before) == (not set_back_s)
+    for is_killed in True, True, False, True:
+        site.stop(1, is_killed=is_killed)
+        site.wait(1)
+        assert list(site.harness.broker.core.devices.topics) == [b"road/2"]
+
+
+def test_a_forgotten_sensor_that_returns_under_an_earlier_date_stays_in_the_list(site):
+    site.send("road/1")
+    site.run(site.watch.forget(b"road/1"))
+    site.clock.step(-3600)
+    site.wait(1)
+    site.send("road/1")
+    site.stop(1, is_killed=False)
+    assert list(site.harness.broker.core.devices.topics) == [b"road/1"]
+
+
 def test_a_fleet_that_goes_silent_takes_many_turns(site, monkeypatch):
     monkeypatch.setattr(alarms, "STEP_ALARMS", 10)
     site.send(*(f"road/{number}" for number in range(95)))

@@ -5,6 +5,12 @@ later message brings a topic back.
 
     key: DEVICE_LIST "f" NUL <topic filter>      value: the time of the removal, in Unix milliseconds, as digits
 
+The file DEVICES has these topics too, until its next regular write. Meanwhile, this key exists, with an empty value:
+
+    key: DEVICE_LIST "o"
+
+Without that key, all topics in the file count, including those whose clock was set back after their removal.
+
 Owner: the event loop.
 """
 
@@ -14,6 +20,7 @@ from highway.broker.topic_tables import TopicMap
 from highway.foundations.stored_keys import DEVICE_LIST
 
 _PREFIX = DEVICE_LIST + b"f\0"
+_OUTDATED = DEVICE_LIST + b"o"
 
 
 class Forgotten:
@@ -28,7 +35,16 @@ class Forgotten:
         """Forget the matching topics until they get a new message."""
         now_ms = self._core.clock.now_ms()
         self._times_ms.set(topic_filter, now_ms)
-        self._core.store([(_PREFIX + topic_filter, b"%d" % now_ms)])
+        self._core.store([(_PREFIX + topic_filter, b"%d" % now_ms), (_OUTDATED, b"")])
+
+    @property
+    def is_file_outdated(self) -> bool:
+        """Whether the file may still have forgotten topics."""
+        return self._core.storage.meta.get(_OUTDATED) is not None
+
+    def note_file_written(self) -> None:
+        if self.is_file_outdated:
+            self._core.store([(_OUTDATED, None)])
 
     def refresh(self) -> bool:
         """Read the filters; return whether another node has added or renewed one."""
