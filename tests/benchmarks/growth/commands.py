@@ -67,7 +67,7 @@ ROWS = [
     on_all("highway sessions drop --user owner-{n} --apply", before=steps.spare_sessions),
     on_one("highway sessions reset new-{n} --to latest", before=steps.a_session),
     on_one("highway sessions skip new-{n}", before=steps.an_unacknowledged_message),
-    on_all("highway groups list", "team-0"),
+    on_all("highway groups list", "team-0", before=steps.counted_groups),
     on_one("highway groups show team-0", "fleet/0/#"),
     on_one("highway groups skip workers", before=steps.a_job),
     on_one("highway groups seek workers --to latest", before=steps.a_job),

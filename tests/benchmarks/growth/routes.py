@@ -83,7 +83,7 @@ ROWS = [
     on_one("GET user-sessions?user=user-1", "device-1"),
     on_all("GET user-sessions?user=user-*", "device-"),
     on_all("DELETE user-sessions?user=owner-{n}", before=steps.spare_sessions),
-    on_all("GET groups", "readers"),
+    on_all("GET groups", "readers", before=steps.counted_groups),
     on_one("GET groups/team-0", "fleet/0/#"),
     on_all("GET groups/readers", "meter/+"),
     on_one("POST groups/workers/skip", before=steps.a_job),

@@ -52,6 +52,8 @@ def settings_of(sizes, port, central_port):
     health = {"from": "$highway/alarms/$SYS/health", "to": "site/%t"}
     return {
         "listeners": {"local": {"port": port}},
+        # With the default, a repeated read would come from the cache on the usual site, and from the disk on the large one.
+        "storage": {"cache_bytes": "4MiB"},
         "limits": unlimited | limits,
         "auth": {"anonymous": True, "password_file": "passwd", "stored_claims": ["devices"], "acl": rules},
         "topics": [

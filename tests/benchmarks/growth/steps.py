@@ -115,6 +115,11 @@ def new_alarms(site):
         site.set_alarms(range(site.sizes.alarms), payload)
 
 
+def counted_groups(site):
+    """The first count of a backlog reads the log, for a second in each request. Later counts read only what is new."""
+    site.wait_for("groups", lambda groups: not any(group["waiting_is_upper_bound"] for group in groups))
+
+
 def a_file_of_readings(site):
     first_ms = site.now_ms - 10**9 - site.sizes.messages * 1000
     rows = (f"{first_ms + number * 1000},{number}\n" for number in tenth_of(site.sizes.messages))
