@@ -48,7 +48,7 @@ ROWS = [
     on_all("GET sensors?search=busy", "meter/busy"),
     on_all("GET gateways", "gateway-0"),
     on_one("GET values?topic=meter/1", "kwh"),
-    on_one("GET values?topic=cold/1", "temp"),
+    on_one("GET values?topic=cold/1", "temp", before="GET values?topic=meter/1"),  # which displaces it from the cache
     on_one(f"GET steps?{_DAY}&step=1h"),
     on_one(f"GET history?topic=meter/1&field=kwh&{_DAY}", "value"),
     on_all(f"GET history?topic=meter/busy&field=kwh&{_DAY}", "value"),
