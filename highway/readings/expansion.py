@@ -17,6 +17,7 @@ MAX_BYTES = 32 * 1024 * 1024
 # A nested field's name repeats the keys that lead to it. This length keeps those copies within MAX_RATIO, and fits the
 # longest Sparkplug name. A field with a longer name isn't listed, but can be read by its path.
 MAX_NAME_CHARS = 1024
+MAX_DEPTH = 1000  # of objects and lists in JSON; far below the depth at which the parser runs out of stack
 
 # What parsing adds to the text of a value, and of an object or a list. `{},` has 3 bytes, and takes 72 once parsed.
 _VALUE_BYTES = 8
@@ -27,10 +28,12 @@ MAX_PARSED_RATIO = 1 + _CONTAINER_BYTES  # the most that `parsed_bytes` counts f
 class ExpansionError(HighwayError):
     """A message would expand beyond the limit. The text quotes nothing of the message."""
 
-    def __init__(self) -> None:
-        super().__init__(
-            "the message repeats too much in its readings", "shorten what they share, or send fewer at once"
-        )
+    def __init__(
+        self,
+        what: str = "the message repeats too much in its readings",
+        hint: str = "shorten what they share, or send fewer at once",
+    ) -> None:
+        super().__init__(what, hint)
 
 
 def allowed_bytes(message_bytes: int) -> int:

@@ -237,7 +237,7 @@ def test_large_messages_within_the_limit_are_read(description, content, field, c
 def test_a_message_beyond_the_limit_is_one_reading_and_is_reported(description, content):
     values, (count, summary) = decoded(description, content, "first")
     assert (values, count) == ([None], 1)
-    assert "unreadable messages, which repeat too much in their readings: 1" in summary
+    assert "unreadable messages, which are nested too deeply, or repeat too much in their readings: 1" in summary
 
 
 def test_an_unpack_sink_rejects_a_message_beyond_the_limit_with_the_reason():
