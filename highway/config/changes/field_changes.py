@@ -1,10 +1,10 @@
-"""Compares how a former log and the present entry describe a topic."""
+"""Compares how a former log and the present entry describe a topic, and an entry before and after an edit."""
 
 from collections.abc import Iterator
 from typing import Any
 
 from highway.config.topics.corrections import CorrectedField, as_correction
-from highway.descriptions import NOTHING_VALID, DescribedField, Description
+from highway.descriptions import ALWAYS, NOTHING_VALID, DescribedField, Description
 from highway.mqtt.topics import intersection
 from highway.readings.variants import at, of_topic, typical_topic
 
@@ -38,6 +38,14 @@ def redated_filters(before: Description, after: Description) -> Iterator[str]:
         keys = of_topic(before, topic).time_keys
         if any(keys) and keys != of_topic(after, topic).time_keys:
             yield topic_filter
+
+
+def overridden_edits(before: Description, after: Description) -> Iterator[tuple[str, str, str]]:
+    """Yield (field, key, topic filter) for each edited key that an older correction without an end still replaces."""
+    edited = _other_keys(before, after)
+    for one in after.corrections:
+        if one.period[1] == ALWAYS[1] and one in before.corrections:
+            yield from ((one.field, key, one.topic_filter) for key, _ in one.keys if key in edited.get(one.field, ()))
 
 
 def _other_keys(applied: Description, wanted: Description) -> dict[str, dict[str, Any]]:
