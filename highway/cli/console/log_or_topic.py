@@ -20,13 +20,13 @@ def _not_empty(_context: click.Context, _argument: click.Parameter, name: str) -
 log_or_topic_argument = click.argument("log", metavar="LOG|TOPIC", callback=_not_empty)
 
 
-def is_topic(name: str, logs: Collection[str], topic_option: str | None) -> bool:
+def is_topic(name: str, logs: Collection[str], topic_options: Collection[str]) -> bool:
     """Return whether `name` is a topic filter rather than a log. Raises ClickException if it is neither."""
-    if topic_option is not None:
-        check_topic_filter(topic_option)
+    for topic_filter in topic_options:
+        check_topic_filter(topic_filter)
     if name in logs:
         return False
-    if topic_option is not None:
+    if topic_options:
         text = f"there is no log {name!r}, and --topic selects within a log; existing logs: {listed(logs)}"
         raise CommandError(text + entry_hint(name, logs), Exit.NOT_FOUND)
     check_topic_filter(name)

@@ -1,5 +1,6 @@
-"""Add "did you mean" advice to click's errors about commands, options and arguments."""
+"""Add "did you mean" advice to click's errors about commands, options and arguments, and refuse repeated options."""
 
+import copy
 import shlex
 from collections.abc import Sequence
 
@@ -32,7 +33,10 @@ class SuggestingGroup(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         word, known = args[0], self.list_commands(ctx)
         if word in known or word.startswith("-") or ctx.resilient_parsing:
-            return super().resolve_command(ctx, args)
+            name, command, rest = super().resolve_command(ctx, args)
+            if command is not None and not isinstance(command, click.Group) and not ctx.resilient_parsing:
+                _refuse_repeated_options(click.Context(command, ctx, name, resilient_parsing=True), rest)
+            return name, command, rest
         raise click.UsageError(f"No such command {word!r}. {_command_advice(args, known, ctx)}", ctx)
 
 
@@ -46,6 +50,19 @@ class PasswordCommand(click.Command):
         if extra and not ctx.resilient_parsing:
             raise click.UsageError(f"Too many arguments. {_NOT_AN_ARGUMENT}{_examples(ctx)}", ctx)
         return extra
+
+
+def _refuse_repeated_options(context: click.Context, words: list[str]) -> None:
+    """Raise UsageError if an option that takes one value has several. click would use the last one without a word."""
+    probes = [copy.copy(one) for one in context.command.params if isinstance(one, click.Option)]
+    single = [one for one in probes if not (one.multiple or one.count)]
+    for one in single:
+        one.multiple = True
+    values, _, _ = click.Command(None, params=[*probes]).make_parser(context).parse_args(list(words))
+    for one in single:
+        if len(set(values.get(one.name or "", ()))) > 1:
+            text = f"Option {one.get_error_hint(context)} is given more than once, but takes only one value."
+            raise click.UsageError(text, context)
 
 
 def _command_advice(words: list[str], known: list[str], context: click.Context) -> str:

@@ -73,7 +73,7 @@ def remove_readings(path: Path, options: Options, data_dir: Path, *, applies: bo
         topics = (
             {options.topic} if options.topic else topics_in(open_table(path, options, options.time_columns), options)
         )
-        request = Request((), _filter_for(list(topics)), From(FromKind.EARLIEST), From(FromKind.LATEST), None)
+        request = Request((), (_filter_for(list(topics)),), From(FromKind.EARLIEST), From(FromKind.LATEST), None)
         stored = SelectedReadings(data_dir, request)
         removal = Removal(file_id, topics, stored.all_imported())
         _warn_of_damage(stored)
@@ -171,7 +171,7 @@ def _compare(plan: ImportPlan, file: CheckedFile, data_dir: Path) -> None:
     topic_filter = _filter_for([sensor.topic for sensor in file.sensors.values()])
     start, until = (From(FromKind.TIME, time_ms) for time_ms in compared_period(file.period))
     with progress("comparing", file.readings) as advance:
-        stored = SelectedReadings(data_dir, Request((), topic_filter, start, until, None))
+        stored = SelectedReadings(data_dir, Request((), (topic_filter,), start, until, None))
         plan.compare_with(stored.read_for_import())
         plan.make_records(advance)
     _warn_of_damage(stored)

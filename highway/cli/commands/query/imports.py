@@ -17,10 +17,10 @@ from highway.readings.variants import of_topic
 class QueriedImports:
     """The imported readings of the selected topics. In the methods, `start` is an offset in the history log."""
 
-    def __init__(self, history: QueriedLog, description: Description, topic_filter: str | None, faults: Faults) -> None:
+    def __init__(self, history: QueriedLog, description: Description, topics: frozenset[bytes], faults: Faults) -> None:
         self._history = history
         self._description = description
-        self._topic_filter = (topic_filter or "").encode()
+        self._topics = topics
         self._faults = faults
         self._imports = cache(self._find_imports)
 
@@ -44,7 +44,7 @@ class QueriedImports:
     def _runs(self, start: int, period: Period) -> Iterator[tuple[bytes, bytes, Run]]:
         """Yield (topic, record payload, readings) for each run of imported readings in `period`."""
         imports = self._imports(start, period)
-        for offset, topic, payload in self._records(self._topic_filter, imports.offsets):
+        for offset, topic, payload in self._records(self._topics, imports.offsets):
             try:
                 runs = imports.runs_in(offset, topic, payload)
             except UnreadableBlockError as error:
@@ -57,13 +57,13 @@ class QueriedImports:
         offsets = range(max(start, self._history.extent.start), self._history.end)
         imports = Imports(period)
         if any(self._records(SIGNPOST_TOPIC, offsets)):
-            for record in self._records(self._topic_filter, offsets):
+            for record in self._records(self._topics, offsets):
                 imports.note(*record)
         return imports
 
-    def _records(self, topic_filter: bytes, offsets: range) -> Iterator[tuple[int, bytes, bytes]]:
+    def _records(self, topics: bytes | frozenset[bytes], offsets: range) -> Iterator[tuple[int, bytes, bytes]]:
         if not offsets:
             return
-        selection = Selection(topic_filter, offsets, Period(), UNDESCRIBED, self._history.wall_ms)
+        selection = Selection(topics, offsets, Period(), UNDESCRIBED, self._history.wall_ms)
         for records in self._history.select(selection, self._faults):
             yield from zip(records.offsets, records.topics, records.payloads, strict=True)
