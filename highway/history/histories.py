@@ -22,6 +22,7 @@ from highway.storage import AGE, SIZE
 from highway.tasks import stop_tasks
 
 from .ends import logs_with_writer
+from .lead_watch import watch_leads
 from .running import feeds_with_history
 from .writer import Writer
 
@@ -57,10 +58,15 @@ class Histories:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._waits: set[asyncio.Task[None]] = set()  # tasks that copy messages before a size limit deletes them
         self._one_span = asyncio.Lock()
+        self._lead_watch: list[asyncio.Task[None]] = []
         broker.core.before_retention.register(RetentionStep.WRITE_HISTORIES, self._before_retention)
         storage = broker.core.storage
         if storage.cluster is not None:
             storage.cluster.handlers[_WANTED] = self._want
+
+    def watch_leads(self) -> None:
+        """Start to measure how far ahead the readings of each log are dated, even without a history."""
+        self._lead_watch.append(self._core.tasks.keep("search for forecasts", partial(watch_leads, self._core)))
 
     def use_entries(self) -> None:
         """Start and stop writers to match the current topic entries. A history that has ended keeps its writer."""
@@ -90,7 +96,7 @@ class Histories:
 
     async def close(self) -> None:
         """Stop the writers. A span that is interrupted is written again after the next broker start."""
-        await stop_tasks(*self._tasks.values(), *self._waits)
+        await stop_tasks(*self._tasks.values(), *self._waits, *self._lead_watch)
 
     # Writing.
 

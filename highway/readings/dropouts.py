@@ -5,7 +5,7 @@ reader sends 0 after a reboot. Returning to the old value is not enough evidence
 counter must also have reached that value in a small step, which shows that it can't refill in one step.
 If no step is known before the first drops, what follows them decides.
 
-The SQL recipe in docs/queries.md has the same rule.
+A counter's very first reading may be the 0 of a boot too, with no earlier value to return to; see `Drops.find_boot`.
 """
 
 from collections.abc import Generator, Iterator, Sequence
@@ -17,6 +17,7 @@ from typing import NamedTuple
 _DROP_SHARE = 0.9
 _SMALL_STEP_SHARE = 0.01
 _ASSUMED_STEP = 1  # stands for the step of a counter whose pace is unknown
+_SUDDEN = 10  # a jump is sudden if it is this many times as large and as fast as the next change
 _ROWS_AT_ONCE = 2000  # about 0.1 ms of work
 
 
@@ -25,6 +26,14 @@ class _Dip(NamedTuple):
 
     rows: range
     is_dropout: bool
+
+
+class Boot(NamedTuple):
+    """The verdict on the zeros with which a counter's values begin."""
+
+    end: int = 0  # the row of the first other value; 0 if the zeros are a true start
+    is_certain: bool = False  # if not, the jump counts as growth after a reset
+    is_open: bool = False  # values after the last row might change the verdict
 
 
 class Drops:
@@ -48,6 +57,27 @@ class Drops:
                 if _is_drop(self._values[row - 1], self._values[row]):
                     yield from self._classify(row)
             yield
+
+    def find_boot(self, times: Sequence[int]) -> Generator[None, None, Boot]:
+        """Judge a sudden jump from opening zeros. They are certainly a boot's if it is to 100 or more, and then slow."""
+        values = self._values
+        jump = (yield from self._next_change(0)) if values and not values[0] else None
+        if jump is None or values[jump] < 0:
+            return Boot()
+        is_large = _is_small_step(_ASSUMED_STEP, values[jump])
+        row = first = yield from self._next_change(jump)
+        while is_large and row is not None and _is_drop(values[row - 1], values[row]):  # further boots
+            end = yield from self._next_change(row)
+            if end is None or not _is_return(values[row - 1], values[end]):
+                return Boot(is_open=end is None)
+            row = yield from self._next_change(end)
+        if row is None:
+            return Boot(jump if is_large and first is None else 0, is_open=is_large)
+        step = abs(values[row] - values[row - 1])
+        step_ms, jump_ms = times[row] - times[row - 1], times[jump] - times[jump - 1]
+        is_sudden = _SUDDEN * step <= values[jump] and _SUDDEN * step * jump_ms <= values[jump] * step_ms
+        is_slow = _is_small_step(step, values[row])
+        return Boot(jump, is_large and is_slow) if is_sudden and (is_large or is_slow) else Boot()
 
     def _classify(self, row: int) -> Iterator[None]:
         before, low = self._values[row - 1], self._values[row]

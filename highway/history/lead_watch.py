@@ -1,0 +1,104 @@
+"""Measure the lead (`readings/leads.py`) of each log with timestamps, in the background.
+
+Every search reads the last day, so only older messages are measured, and each of them once.
+
+Owner: the event loop. In a cluster, only the leader measures.
+"""
+
+import asyncio
+import logging
+from collections import defaultdict
+from collections.abc import Sequence
+from contextlib import aclosing, suppress
+from functools import partial
+from operator import sub
+
+from highway.broker.core import Core
+from highway.broker.history_logs import is_history_log, message_log_of
+from highway.descriptions import Description, entry_of
+from highway.errors import StorageError
+from highway.foundations.turns import GentleTurns
+from highway.readings.bad_messages import BadMessages
+from highway.readings.blocks import UnreadableBlockError
+from highway.readings.decoding import Decoder, as_columns
+from highway.readings.imports import block_in, imported_readings
+from highway.readings.leads import CLOCK_LEAD_MS, Lead, encode_lead, has_timestamps, lead_key, read_lead
+from highway.readings.runs import Run
+from highway.readings.selection import NO_END, Period, Selection
+from highway.storage import Log, Record
+from highway.storage_access.callbacks import result_of, scan
+
+from .topic_blocks import STEP_BYTES, STEP_READINGS, in_steps
+
+logger = logging.getLogger("highway.history")
+
+# A reading that is dated further ahead comes from a wrong clock, and would make each search read the whole log.
+MAX_LEAD_MS = 400 * 86_400_000
+_INTERVAL_S = 3600
+_AGE_MS = CLOCK_LEAD_MS - 2 * 1000 * _INTERVAL_S
+
+
+async def watch_leads(core: Core) -> None:
+    """Measure the leads now, and then every hour."""
+    while True:
+        if core.storage.cluster is None or core.storage.cluster.leads:
+            await measure_leads(core)
+        await asyncio.sleep(_INTERVAL_S)
+
+
+async def measure_leads(core: Core) -> None:
+    """Bring the stored lead of each topic entry up to date."""
+    by_entry: defaultdict[str, list[Log]] = defaultdict(list)
+    for name, log in core.storage.logs.items():
+        by_entry[entry_of(message_log_of(name) if is_history_log(name) else name)].append(log)
+    for name, logs in by_entry.items():
+        if has_timestamps(description := core.description_of(name)):
+            try:
+                await _Measurement(core, description).run(name, logs)
+            except StorageError as error:
+                logger.warning("log %s can't be searched for forecasts, so its charts read more: %s", name, error)
+
+
+class _Measurement:
+    def __init__(self, core: Core, description: Description) -> None:
+        self._core = core
+        self._description = description
+        self._selection = Selection(b"", range(NO_END), Period(), description, core.storage.time.wall_ms)
+        self._pace = GentleTurns(core.counters, lambda: False)
+        self._lead_ms = 0
+
+    async def run(self, name: str, logs: Sequence[Log]) -> None:
+        now_ms, state = self._core.clock.now_ms(), self._core.storage.meta
+        from_ms, self._lead_ms = read_lead(state, name, self._description, now_ms)
+        until_ms = max(from_ms, now_ms - _AGE_MS)
+        must_store = not from_ms and state.get(lead_key(name)) is not None  # replace a void key
+        for log in logs:
+            start = await result_of(partial(log.offset_at, from_ms))
+            offsets = range(max(start, log.log_start_offset), await result_of(partial(log.offset_at, until_ms)))
+            must_store |= bool(offsets)
+            await self._read(log, offsets)
+        if must_store:
+            self._core.store([(lead_key(name), encode_lead(Lead(until_ms, self._lead_ms), self._description))])
+
+    async def _read(self, log: Log, offsets: range) -> None:
+        note = self._note_blocks if is_history_log(log.name) else self._note_messages
+        bad = BadMessages()
+        async with aclosing(scan(log, offsets)) as batches:
+            async for batch, _ in batches:
+                for step in in_steps(batch.columns(), STEP_READINGS, STEP_BYTES):
+                    bad.sift(log.name, step.records(), note, self._description)
+                    if self._pace.is_turn_over:
+                        await self._pace.give_way()
+
+    def _note_messages(self, records: Sequence[Record]) -> None:
+        for readings in self._selection.readings_of(as_columns(records)) if records else ():
+            leads_ms = map(sub, Decoder(description=self._description).decode(readings).times, readings.times)
+            self._lead_ms = max([self._lead_ms, *filter(MAX_LEAD_MS.__ge__, leads_ms)])
+
+    def _note_blocks(self, records: Sequence[Record]) -> None:
+        for _, _, commit_ms, _, _, payload in records:
+            stored_ms = self._core.storage.time.wall_ms(commit_ms)
+            ahead = Period(stored_ms + self._lead_ms, stored_ms + MAX_LEAD_MS + 1)
+            with suppress(UnreadableBlockError):  # such as a mark
+                if run := Run.in_block(block_in(payload) if imported_readings(payload) else payload, ahead):
+                    self._lead_ms = run.times[-1] - stored_ms

@@ -1,0 +1,134 @@
+"""Leave out the readings that a sensor has sent again, in a topic entry with `readings` and timestamps.
+
+A list's items of one timestamp are *repeats* if they equal the topic's last readings with that timestamp. So equal
+items of one list all count, and so does a price that is revised and then restored. A message without a list always counts.
+
+The history writer leaves out the repeats within a span. Blocks don't tell where their messages end, so a reader takes
+a span for one message, and finds the repeats between spans, and among the messages that no span covers.
+"""
+
+from array import array
+from collections import defaultdict, deque
+from collections.abc import Hashable, Iterable, Sequence
+from itertools import groupby
+from typing import Any
+
+from highway.descriptions import Description
+from highway.storage import Columns
+
+from . import variants
+from .decoding import COMMIT_TIME, arrival_times
+from .quality import contents_of
+from .runs import Run
+from .selection import Period
+
+# How far back a topic's readings are compared. Most MQTT clients keep up to 20 messages in flight.
+_MESSAGES = 100
+_BLOCKS = 8
+
+type _ByTime = dict[int, list[Any]]
+
+
+class _Topic:
+    """The last readings of one topic, in a compact form. They are compared only with readings that aren't newer."""
+
+    def __init__(self) -> None:
+        self.newest_ms = -1
+        self.messages: deque[tuple[int, array[int], array[int]]] = deque(maxlen=_MESSAGES)  # newest time, times, hashes
+        self.blocks: deque[tuple[int, bytes]] = deque(maxlen=_BLOCKS)  # the first offset of its span, payload
+        self.span = range(0)  # the offsets of the last blocks; those of one span are consecutive
+
+    def in_blocks(self, times: Sequence[int], own_span: int | None = None) -> _ByTime:
+        """Return the contents that the blocks have at these times."""
+        wanted, period = set(times), Period(min(times), max(times) + 1)
+        runs = (Run.in_block(payload, period) for span, payload in self.blocks if span != own_span)
+        overlapping = (run for run in runs if run is not None and not wanted.isdisjoint(run.times))
+        readings = (one for run in overlapping for one in zip(run.times, run.contents(), strict=True))
+        return _by_time((time_ms, _comparable(content)) for time_ms, content in readings if time_ms in wanted)
+
+
+class Repeats:
+    """Finds the repeats in one log. Pass it blocks, and then messages, in the order in which they were stored."""
+
+    def __init__(self, description: Description) -> None:
+        self._description = description
+        self.topics: defaultdict[bytes, _Topic] = defaultdict(_Topic)
+
+    @classmethod
+    def of(cls, description: Description) -> Repeats | None:
+        """Return None for a log that has no dated lists."""
+        borrowed = (one.description for one in description.successors) if description.borrows_time_keys else ()
+        are_dated = (one.time_field not in (None, COMMIT_TIME) for one in (description, *borrowed) if one.readings)
+        return cls(description) if any(are_dated) else None
+
+    def new_in_block(self, offset: int, topic: bytes, payload: bytes, run: Run) -> Run | None:
+        """Return a block's `run` without its repeats, or None if nothing is left."""
+        known = self.topics[topic]
+        known.span = range(known.span.start if offset == known.span.stop else offset, offset + 1)
+        earlier = known.in_blocks(run.times, known.span.start) if run.times[0] <= known.newest_ms else None
+        known.newest_ms = max(known.newest_ms, run.times[-1])
+        known.blocks.append((known.span.start, payload))
+        if not earlier or not variants.of_topic(self._description, topic).readings:
+            return run
+        repeated = _repeated(run.times, list(map(_comparable, run.contents())), earlier)
+        rows = [row for row in range(len(run.times)) if row not in repeated or run.is_undated(row)]
+        return run.select(rows) if rows else None
+
+    def new_rows(self, readings: Columns, times: Sequence[int], rows: Sequence[int]) -> list[int]:
+        """Return those of `rows` that are no repeats. `readings` is a part that `split` has yielded."""
+        new: list[int] = []
+        all_hashes = list(map(hash, readings.payloads))
+        for _, of_message in groupby(rows, readings.offsets.__getitem__):
+            own = list(of_message)
+            known = self.topics[readings.topics[own[0]]]
+            own_times, hashes = array("q", map(times.__getitem__, own)), array("q", map(all_hashes.__getitem__, own))
+            if min(own_times) <= known.newest_ms:
+                repeated = self._repeats_in(readings.select(own), own_times, hashes)
+                own = [row for place, row in enumerate(own) if place not in repeated]
+            newest_ms = max(own_times)
+            known.newest_ms = max(known.newest_ms, newest_ms)
+            known.messages.append((newest_ms, own_times, hashes))
+            new += own
+        return new
+
+    def _repeats_in(self, message: Columns, times: Sequence[int], hashes: Sequence[int]) -> set[int]:
+        topic = message.topics[0]
+        # `split` gives a subclass of bytes to a payload that is no item of the configured list.
+        if type(message.payloads[0]) is not bytes or not variants.of_topic(self._description, topic).readings:
+            return set()
+        known, oldest_ms = self.topics[topic], min(times)
+        in_messages: _ByTime = {}
+        for newest_ms, earlier_times, earlier_hashes in known.messages:
+            if newest_ms >= oldest_ms:
+                in_messages |= _by_time(zip(earlier_times, earlier_hashes, strict=True))
+        repeated = _repeated(times, hashes, in_messages)
+        others = [time_ms for time_ms in times if time_ms not in in_messages]
+        if others and (in_blocks := known.in_blocks(others)):
+            repeated |= _repeated(times, list(map(_comparable, contents_of(message))), in_blocks)
+        arrival_ms = arrival_times(message)[0]  # the time of a reading without a timestamp
+        return {row for row in repeated if times[row] != arrival_ms}
+
+
+def _by_time(pairs: Iterable[tuple[int, Any]]) -> _ByTime:
+    found: _ByTime = {}
+    for time_ms, item in pairs:
+        found.setdefault(time_ms, []).append(item)
+    return found
+
+
+def _repeated(times: Sequence[int], contents: Sequence[Hashable], earlier: _ByTime) -> set[int]:
+    """Return the rows that begin their timestamp with the contents with which it ends in `earlier`."""
+    repeated: set[int] = set()
+    for time_ms, rows in _by_time(zip(times, range(len(times)), strict=True)).items():
+        last = earlier.get(time_ms, [])[-len(rows) :]
+        if last == [contents[row] for row in rows[: len(last)]]:
+            repeated.update(rows[: len(last)])
+    return repeated
+
+
+def _comparable(content: Any, depth_left: int = 100) -> Hashable:
+    """Return a form of a payload that survives a block: without the order of keys, and with 21 equal to 21.0."""
+    if isinstance(content, dict | list):
+        items = content.items() if isinstance(content, dict) else enumerate(content)
+        return frozenset((key, _comparable(value, depth_left - 1)) for key, value in items if depth_left)
+    return content if content == content else "NaN"  # noqa: PLR0124  NaN differs from itself
