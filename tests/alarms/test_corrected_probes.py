@@ -92,7 +92,13 @@ def test_a_held_value_in_a_bad_period_fires_nothing(site):
 @by_reload_and_restart
 @pytest.mark.parametrize(
     ("own", "limit", "expected"),
-    [({"scale": 10}, 10, []), ({"unit": "K"}, 5, []), ({"unit": "°C", "scale": 0.01}, 5, [9])],
+    [
+        ({"scale": 10}, 10, []),
+        ({"unit": "K"}, 5, []),
+        ({"unit": "C"}, 5, [9]),
+        ({"unit": "deg c"}, 5, [9]),
+        ({"unit": "°C", "scale": 0.01}, 5, [9]),
+    ],
 )
 def test_a_held_value_in_a_former_log_keeps_its_scale_and_unit(site, apply, own, limit, expected):
     general = probes(alarm={"above": 10}, field={"scale": 0.1, "unit": "°C"}, only_changes=True)

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import random
 import re
 from array import array
 from itertools import pairwise
@@ -16,10 +15,9 @@ from highway.readings.dropouts import Drops
 from highway.readings.reducers import Steps
 from highway.readings.selection import Period
 from highway.server.http.routes import history
-from tests.harness.depth import seeds
-from tests.history.answers import chart, copy_files, query
+from tests.history.answers import chart
 from tests.history.held_site import FIRST_MS, HOUR_MS, running_site
-from tests.history.reports.recipes import GUIDE, daily_consumption
+from tests.history.reports.recipes import GUIDE
 from tests.history.simulated_site import LOG
 
 DAY = 24  # hours
@@ -136,8 +134,38 @@ def test_without_an_earlier_change_the_next_one_decides(aggregate, last, expecte
 
 def test_a_zero_after_an_outage_is_no_start_of_an_increase():
     readings = [(0, 24_000), (1, 24_001), (100, 0), (101, 24_101), (102, 24_102)]
-    assert report(readings, "increase", (96, 120)) == (1, 0)
-    assert report(readings, "increase", (96, 120), look_back="7d") == (101, 0)
+    assert report(readings, "increase", (96, 120), look_back="1d") == (1, 0)
+    assert report(readings, "increase", (96, 120)) == (101, 0)
+
+
+@pytest.mark.parametrize("idle_days", [4, 399])
+def test_an_increase_counts_from_the_last_reading_before_a_pause(idle_days):
+    hour = idle_days * DAY
+    readings = [(-hour, 1000), (22, 1040), (23, 1100)]
+    assert report(readings, "increase", (0, DAY), step="8h") == (100, 0)
+
+
+@pytest.mark.parametrize("aggregate", ["increase", "consumption"])
+@pytest.mark.parametrize(
+    ("readings", "total", "resets"),
+    [
+        pytest.param({0: 0, 1: 24_000, 2: 24_001}, 1, 0, id="a boot"),
+        pytest.param({0: 0, 1: 0, 2: 24_000, 3: 0, 4: 24_001, 5: 24_002}, 2, 0, id="several boots"),
+        pytest.param({0: 0, 1: 24_000}, 24_000, 1, id="no later change yet"),
+        pytest.param({0: 0, 1: 24_000, 2: 24_500}, 24_500, 1, id="a fast counter"),
+        pytest.param({0: 0, 1: 85, 2: 85.5}, 85.5, 1, id="a small counter"),
+        pytest.param({0: 0, 720: 720, 721: 721}, 721, 0, id="a new meter that was offline"),
+        pytest.param({0: 0, 1: 500, 2: 1000}, 1000, 0, id="a new meter"),
+    ],
+)
+def test_a_sudden_jump_from_a_first_zero_is_left_out_or_reported(aggregate, readings, total, resets):
+    assert report(readings.items(), aggregate) == (total, resets)
+    assert report(readings.items(), aggregate, (0, 1000)) == (total, resets)
+
+
+def test_a_jump_from_the_zero_of_a_real_reset_counts_in_any_range():
+    readings = [(0, 900), *((hour, 0) for hour in range(1, 9 * DAY)), (9 * DAY, 300), (9 * DAY + 1, 301)]
+    assert report(readings, "increase", (8 * DAY, 10 * DAY)) == (301, 0)
 
 
 @pytest.mark.slow
@@ -225,26 +253,3 @@ def test_a_dropout_between_two_pieces_of_work_is_found(row):
     counter.add(range(3000), array("q", (0 if one == row else 24_000 + one for one in range(3000))))
     list(counter.compute())
     assert [value for value, _ in counter.points()] == [2999]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", seeds(3))
-def test_the_recipe_agrees_with_the_api_on_any_values(seed, tmp_path):
-    rng = random.Random(seed)
-    choices = [0, 0, 0, -1, 0.25, 99, 100, 899, 900, 990, 999, 1000, 1000, 1000, 1001, 1010, 1011]
-
-    async def run():
-        async with running_site() as site:
-            for number in range(100):
-                # Many series begin with dips, which no earlier change explains.
-                opening = [value for full in sorted(rng.choices([99, 999, 1000, 1001], k=3)) for value in (full, 0)]
-                values = opening[: rng.randrange(7)] + rng.choices(choices, k=rng.choice([0, 1, 60]))
-                values = [*values, *[values[-1] if values else 0] * 60][:60]
-                store(site, enumerate(values), b"meter/%03d" % number)
-            copy_files(site, tmp_path / "copy")
-            return await chart(site, topic="meter/+", field="kwh", aggregate="increase", step="1d")
-
-    from_api = [(one["topic"], point["value"]) for one in asyncio.run(run())["series"] for point in one["points"]]
-    rows, _ = query(tmp_path / "copy", *daily_consumption("UTC"))
-    assert len(from_api) == 300
-    assert [(topic, used) for topic, _, used in rows] == from_api

@@ -284,3 +284,18 @@ def test_a_diff_shows_only_the_corrections_that_change(site):
     ]
     site.reload(COUNTED | {"corrections": many})
     assert [point["value"] for point in site.get("history?topic=room/70&field=n")] == [3]
+
+
+@pytest.mark.parametrize(
+    ("period", "edit", "warns"),
+    [
+        ({}, {"add": 2}, True),
+        ({"from": "2020-02-01"}, {"add": 2}, True),
+        ({"until": "2020-02-01"}, {"add": 2}, False),
+        ({}, {"scale": 2}, False),
+    ],
+)
+def test_an_edit_that_a_correction_without_an_end_hides_gets_a_warning(period, edit, warns):
+    calibrated = COUNTED | {"corrections": [{"topic": "room/lab", **period, "fields": {"n": {"add": -0.4}}}]}
+    found = warnings_of([calibrated], [calibrated | {"fields": {"n": edit}}])
+    assert ["the new `add` of n doesn't apply to room/lab" in one for one in found] == [True] * warns

@@ -7,10 +7,12 @@ from unittest.mock import patch
 import pytest
 
 from highway.clock import SystemClock
+from highway.history.lead_watch import measure_leads
+from highway.readings.leads import CLOCK_LEAD_MS, read_lead
 from tests.harness.commands import highway
 from tests.history.answers import chart, copy_files, query
 from tests.history.held_site import HOUR_MS, running_site
-from tests.history.simulated_site import LOG
+from tests.history.simulated_site import DAY_S, LOG
 
 # Readings of the form (hours from now, value).
 READINGS = {b"site/price": [(-2, 10), (-1, 20), (24, 30), (25, 60)], b"site/oven": [(-100, 80), (-1, 20)]}
@@ -69,3 +71,65 @@ def test_each_day_of_a_forecast_for_a_week_is_found(tmp_path, history, only_chan
     with patch.object(SystemClock, "now_ms", return_value=now_ms):
         assert query(tmp_path / "data", "select count(*), avg(v) from readings", *words)[0] == [(288, 5)]
         assert len(highway("export", "jsonl", LOG, "--data-dir", tmp_path / "data", *words).out.splitlines()) == 288
+
+
+def store_ahead(site, days):
+    """Store a reading that is dated some days ahead, and return its time."""
+    time_ms = site.clock.now_ms() + days * 24 * HOUR_MS
+    site.store(LOG, json.dumps({"ts": time_ms, "v": days}).encode(), topic=b"site/price")
+    return time_ms
+
+
+def searched_days(site):
+    """Return for how many days before now a search for the present begins."""
+    now_ms = site.clock.now_ms()
+    lead = read_lead(site.storage.meta, LOG, site.description, now_ms)
+    return round((now_ms - lead.first_commit_ms(now_ms, now_ms)) / CLOCK_LEAD_MS)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("history", [None, "3650d"])
+@pytest.mark.parametrize("measured", ["never", "before", "after"])
+def test_a_past_range_has_the_forecasts_that_were_published_long_before(tmp_path, history, measured):
+    """`before` stands for a rollback to a release that stores the forecast, and leaves the stored lead as it is."""
+
+    async def run():
+        async with running_site(history) as site:
+            site.log_keys["retention_ms"] = 4 * 24 * HOUR_MS if history else None
+            site.reload()
+            store_ahead(site, 0)
+            site.pass_time(2 * DAY_S)
+            if measured == "before":
+                await site.finish(measure_leads(site.broker.core))
+            time_ms = store_ahead(site, 9)
+            if history:
+                await site.write_all()
+            site.pass_time(12 * DAY_S)
+            if measured == "after":
+                await site.finish(measure_leads(site.broker.core))
+                assert searched_days(site) == 9
+            copy_files(site, tmp_path / "data")
+            found = await chart(site, topic="site/+", field="v", **{"from": f"@{time_ms}"})
+            return site.clock.now_ms(), time_ms, found["series"][0]["points"]
+
+    now_ms, time_ms, points = asyncio.run(run())
+    assert points == [{"time": time_ms, "value": 9}]
+    words = "--from", f"@{time_ms}"
+    with patch.object(SystemClock, "now_ms", return_value=now_ms):
+        assert query(tmp_path / "data", "select v from readings", *words)[0] == [(9,)]
+        if not history:
+            assert len(highway("export", "jsonl", LOG, "--data-dir", tmp_path / "data", *words).out.splitlines()) == 1
+
+
+@pytest.mark.parametrize(("days", "searched"), [(0, 1), (400, 400), (401, 1)])
+def test_a_search_begins_earlier_only_for_forecasts_and_until_the_time_keys_change(days, searched):
+    async def run():
+        async with running_site() as site:
+            store_ahead(site, days)
+            site.pass_time(3 * DAY_S)
+            await site.finish(measure_leads(site.broker.core))
+            assert searched_days(site) == searched
+            site.description = site.description._replace(time_field="other")
+            assert searched_days(site) == round(site.clock.now_ms() / CLOCK_LEAD_MS)
+
+    asyncio.run(run())

@@ -119,3 +119,31 @@ def test_a_time_is_read_in_its_format_and_zone(value, form, arrival, expected):
     arrival_ms, expected_ms = (round(datetime.fromisoformat(text).timestamp() * 1000) for text in (arrival, expected))
     description = Description(time_field="ts", time_format=form, time_zone="Europe/Berlin")
     assert readings({"ts": value}, description, arrival_ms=arrival_ms) == [(expected_ms - arrival_ms,)]
+
+
+@pytest.mark.parametrize("description", [SENML, Description()])
+@pytest.mark.parametrize(
+    "pack",
+    [
+        [{"bs": 7000, "n": "power", "u": "W", "v": 230.5, "s": 654}],
+        [{"bu": "W", "n": "power", "s": 7654}, {"n": "power", "v": 230.5}],
+    ],
+)
+def test_a_senml_sum_beside_a_value_is_a_field_of_its_own(pack, description):
+    assert readings(pack, description, "power", "power_sum") == [(0, 230.5, 7654)]
+    assert units_of(pack, description) == {"power": "W", "power_sum": "W*s"}
+
+
+@pytest.mark.parametrize(("sent", "unit"), [("W", "W*s"), ("l/s", "l")])
+def test_a_lone_senml_sum_keeps_its_name_and_has_the_unit_times_seconds(sent, unit):
+    message = 0, 0, ARRIVAL_MS, b"a", b"", json.dumps([{"n": "total", "u": sent, "s": 5}]).encode()
+    (part,) = batched_readings.split(as_columns([message]), SENML)
+    assert units_of(parse_payload(part.payloads[0]), SENML) == {"total": unit}
+
+
+@pytest.mark.parametrize(("levels", "values"), [(1000, [5]), (1001, [None]), (100_000, [None])])
+def test_json_beyond_the_depth_limit_is_unreadable(levels, values):
+    payload = b'{"v": 5, "text": "[[", "x": %b%b}' % (b"[" * (levels - 1), b"]" * (levels - 1))
+    decoder = Decoder(parse_columns(["v"]))
+    assert decoder.decode(as_columns([(0, 0, ARRIVAL_MS, b"a", b"", payload)])).values == [values]
+    assert ("nested too deeply" in decoder.take_faults()[1]) == (values == [None])

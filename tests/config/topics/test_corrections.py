@@ -111,6 +111,11 @@ def test_a_topic_outside_the_entry_gets_a_warning(load):
     assert not load(with_items("{topic: road/st1/#, fields: {door: {valid: false}}}")).warnings
 
 
+def test_a_star_in_the_topic_gets_the_warning_of_other_filters(load):
+    (warning,) = load(with_items("{topic: road/*/weather, fields: {temp: {add: 1}}}")).warnings
+    assert re.search(r"c\.yaml:13:.*wildcard", warning)
+
+
 def test_the_refusal_of_a_shared_log_shows_a_line_that_works(load):
     general = ENTRY.removeprefix("topics:\n").removesuffix("    corrections:\n")
     probe = "  - {topic: road/st1/weather, log: weather, fields: {temp: {unit: °C, scale: 0.1, add: -0.4}, door: {}}}\n"

@@ -71,13 +71,6 @@ class Calendar:
         parameters = {"from": texts[0], "until": texts[1], "time_zone": self.zone.key, "day_start": day_start}
         return Question(parameters | {"step": step}, *ends, self._edges(step, day_start) if step else ends)
 
-    def all_days(self, day_start):
-        edges = self._edges("1d", day_start)
-        return Question({"step": "1d"}, edges[0], edges[-1], edges)
-
-    def date_of(self, time_ms):
-        return datetime.fromtimestamp(time_ms // 1000, self.zone).date().isoformat()
-
     def _edges(self, step, day_start):
         days = self._all_days
         if step == "week":

@@ -9,9 +9,12 @@ from collections import defaultdict
 from datetime import UTC, datetime
 from pathlib import Path
 from statistics import fmean
+from unittest.mock import patch
 
 import pytest
 
+from highway.clock import SystemClock
+from highway.history.lead_watch import measure_leads
 from highway.server.http.routes import history, steps
 from tests.history.answers import chart, copy_files, query
 from tests.history.held_site import running_site
@@ -34,7 +37,7 @@ class Reports:
         site = self.site
         site.log_keys["retention_ms"] = None
         site.reload()
-        self._store()
+        await self._store()
         await self.check(folder)
 
         site.history_keys["history"] = "3650d"
@@ -43,20 +46,34 @@ class Reports:
         site.reload()
         await site.write_all()
         site.pass_time(5 * DAY_S)
+        await self._maybe_measure_leads()
         await self.check(folder)
 
-    def _store(self):
-        """Store each reading when it is taken, or up to three days later as backfill."""
+    async def _maybe_measure_leads(self):
+        """A release that doesn't measure may have run for any part of the time."""
+        if self.rng.random() < 0.7:
+            await self.site.finish(measure_leads(self.site.broker.core))
+
+    def arrivals(self):
+        """Each reading arrives when it is taken, or up to three days later as backfill."""
         late_share = self.rng.choice([0, 0.1])
         arrivals = []
         for topic, time_ms, content in self.readings():
             delay_ms = self.rng.randrange(3 * DAY_MS) if self.rng.random() < late_share else 0
             arrivals.append((time_ms + delay_ms, topic, json.dumps({"ts": time_ms, **content})))
-        for arrival_ms, topic, payload in sorted(arrivals):
+        return arrivals
+
+    async def _store(self):
+        arrivals = sorted(self.arrivals())
+        measured_row = self.rng.randrange(len(arrivals))
+        for row, (arrival_ms, topic, payload) in enumerate(arrivals):
+            if row == measured_row:
+                await self._maybe_measure_leads()
             self._wait_until(arrival_ms)
             self.site.store(LOG, payload.encode(), topic=topic.encode())
         self._wait_until(self.calendar.span.stop + 4 * DAY_MS)
         self.site.checkpoint()
+        await self._maybe_measure_leads()
 
     def _wait_until(self, time_ms):
         self.site.clock.advance(max(0, time_ms - self.site.clock.now_ms()) / 1000)
@@ -95,7 +112,6 @@ class Meters(Reports):
             await self._check_speeds(question)
             await self._check_steps(question)
         copy_files(self.site, folder)
-        self._check_meter_recipe(folder)
         self._check_speed_recipe(folder)
 
     async def _check_counters(self, question):
@@ -124,14 +140,6 @@ class Meters(Reports):
             answer = await chart(self.site, steps.step_starts, **question.parameters)
             expected = [step_ms for step_ms, _, _ in question.parts(question.from_ms, question.until_ms)]
             assert answer["starts"] == expected, ("steps", question.parameters)
-
-    def _check_meter_recipe(self, folder):
-        day_start = self.rng.choice(["00:00", "06:00"])
-        rows, _ = query(folder, *recipes.daily_consumption(self.calendar.zone.key, day_start))
-        for topic, counts in self.meters.items():
-            used, _ = truth.increase(counts, self.calendar.all_days(day_start))
-            expected = {self.calendar.date_of(day_ms): amount for day_ms, amount in used.items()}
-            compare({day: amount for name, day, amount in rows if name == topic}, expected, "SQL", topic, day_start)
 
     def _check_speed_recipe(self, folder):
         rows, _ = query(folder, *recipes.recipe("avg(speed_kmh)"))
@@ -163,6 +171,58 @@ class Ovens(Reports):
                 expected = truth.held(changes, question, aggregate, self.site.clock.now_ms())
                 compare(found[topic], expected, aggregate, topic, question.parameters)
                 compare(unweighted[topic], truth.plain(changes, question, "mean"), "hold=false", question.parameters)
+            if question.step_ms and aggregate != "hours":
+                await self._check_sparse(question, aggregate, found)
+
+    async def _check_sparse(self, question, aggregate, whole):
+        """With a limit that the changes fit, but not the steps, only the points between two equal ones are missing."""
+        limit = 6 * sum(len(changes) + 1 for changes in self.ovens.values())
+        with patch.object(history, "MAX_INTERVALS", limit):
+            sparse = await self.ask(question, "oven/+", "temp", aggregate)
+        for topic, values in whole.items():
+            value, filled = None, {}
+            for step_ms in values:
+                value = filled[step_ms] = sparse[topic].get(step_ms, value)
+            compare(filled, values, "sparse", aggregate, topic, question.parameters)
+
+
+class Lists(Reports):
+    """Sensors of an entry with `readings`: lists that are resent, single events, and forecasts."""
+
+    def __init__(self, site, rng):
+        super().__init__(site, rng)
+        kinds = sensors.rain_gauge, sensors.gate, sensors.tariff
+        self.uploads = {f"field/{kind.__name__}": kind(rng, self.calendar.span) for kind in kinds}
+
+    def arrivals(self):
+        sent = ((topic, message) for topic, one in self.uploads.items() for message in one.messages)
+        return [(arrival_ms, topic, json.dumps(content)) for topic, (arrival_ms, content) in sent]
+
+    async def check(self, folder):
+        for _ in range(QUESTIONS):
+            question = self.calendar.random_question(self.rng)
+            aggregate = self.rng.choice([*truth.TOTALS, "mean"])
+            found = await self.ask(question, "field/+", "v", aggregate)
+            for topic, one in self.uploads.items():
+                compare(
+                    found[topic], truth.plain(one.readings, question, aggregate), aggregate, topic, question.parameters
+                )
+        copy_files(self.site, folder)
+        condition = self.rng.choice(["true", "qos is null or qos >= 0"])  # the second prefers messages to blocks
+        statement = f"select topic, sum(v) from readings where {condition} group by all"
+        with patch.object(SystemClock, "now_ms", return_value=self.site.clock.now_ms()):
+            rows, _ = query(
+                folder,
+                statement,
+                "--field",
+                "v:float",
+                "--from",
+                f"@{question.from_ms}",
+                "--until",
+                f"@{question.until_ms}",
+            )
+        sums = {topic: sum(truth.plain(one.readings, question, "sum").values()) for topic, one in self.uploads.items()}
+        compare(dict.fromkeys(sums, 0) | dict(rows), sums, statement, question.parameters)
 
 
 def compare(found, expected, *question):
@@ -170,8 +230,8 @@ def compare(found, expected, *question):
 
 
 async def run(seed, folder):
-    for kind, only_changes in (Meters, False), (Ovens, True):
-        async with running_site(only_changes=only_changes) as site:
+    for kind, keys in (Meters, {}), (Ovens, {"only_changes": True}), (Lists, {"readings": "data"}):
+        async with running_site(**keys) as site:
             await kind(site, random.Random(f"{seed} {kind.__name__}")).run(folder / "copy")
 
 

@@ -7,7 +7,7 @@ The broker sees only the readings, so it can't know better in these cases. The s
 - shallow reset: a restart at 90% of the old value or more looks like a correction;
 - unread usage: what a counter counts between its last reading and its restart is in no reading;
 - unknown pace: dropouts before a meter's first change look like resets, unless that change is a small step;
-- open dropout: a dropout that begins or ends a series has no value to return to.
+- open dropout: a dropout that ends a series has no value to return to, nor has one that begins it, except a boot's 0.
 """
 
 from itertools import pairwise
@@ -59,13 +59,20 @@ def lifetime_meter(rng, span):
         shown = growth if is_reset else shown + growth
         used += growth
         counts.append(Count(time_ms, shown, used, is_reset))
-    return _with_known_pace(counts, _with_dropouts(rng, counts.copy()))
+    counts = _with_known_pace(counts, _with_dropouts(rng, counts.copy()))
+    change = next((later for earlier, later in pairwise(counts) if _is_visible_change(earlier, later)), None)
+    has_boot = change is not None and not change.is_reset and rng.random() < 0.5
+    return [Count(counts[0].time_ms - 10_000, 0, 0), *counts] if has_boot else counts
+
+
+def _is_visible_change(earlier, later):
+    return earlier.sent != later.sent and not (earlier.is_dropout or later.is_dropout)
 
 
 def _with_known_pace(true_counts, counts):
     """Undo the dropouts before a meter's first visible change, if that is a reset or never comes."""
     for row, (earlier, later) in enumerate(pairwise(counts), 1):
-        if earlier.sent != later.sent and not (earlier.is_dropout or later.is_dropout):
+        if _is_visible_change(earlier, later):
             return true_counts[:row] + counts[row:] if later.is_reset else counts
     return true_counts
 
@@ -125,3 +132,43 @@ def road(rng, span):
     """Return (time, speed) for each reading of a periodic sensor."""
     times = [time_ms + minute * MINUTE_MS for time_ms in reading_times(rng, span) for minute in (0, 20)]
     return [(time_ms, rng.randrange(200) / 2) for time_ms in times]
+
+
+class Uploads(NamedTuple):
+    """What a sensor has measured, as (time, value), and what it has sent, as (time of arrival, payload)."""
+
+    readings: list
+    messages: list
+
+
+def _list_of(readings):
+    return {"data": [{"ts": time_ms, "v": value} for time_ms, value in readings]}
+
+
+def rain_gauge(rng, span):
+    """Return a gauge that uploads lists, and sends some again: alone, or together with its next readings."""
+    readings, messages, unconfirmed = [], [], []
+    for time_ms in range(span.start, span.stop, 6 * HOUR_MS):
+        taken = [(time_ms - rng.randrange(1, 4) * HOUR_MS, rng.choice([1, 1, 2.5])) for _ in range(rng.randrange(1, 5))]
+        readings += taken
+        messages.append((time_ms, _list_of(unconfirmed + taken)))
+        unconfirmed = taken if rng.random() < 0.1 else []
+        delays = rng.choices([0, 1, 5, 30], k=rng.choice([0, 0, 0, 1, 2]))
+        messages += [(time_ms + hours * HOUR_MS, _list_of(taken)) for hours in delays]
+    return Uploads(readings, messages)
+
+
+def gate(rng, span):
+    """Return a gate that sends each passage without a list. Some passages have the same second."""
+    times = [time_ms for time_ms in range(span.start, span.stop, 17 * HOUR_MS) for _ in range(rng.randrange(1, 4))]
+    return Uploads([(time_ms, 1) for time_ms in times], [(time_ms + 500, {"ts": time_ms, "v": 1}) for time_ms in times])
+
+
+def tariff(rng, span):
+    """Return a service that publishes each week's prices hours or weeks before that week."""
+    readings, messages = [], []
+    for week_ms in range(span.start, span.stop, 7 * DAY_MS):
+        prices = [(week_ms + hour * HOUR_MS, rng.randrange(50)) for hour in range(0, 168, 4)]
+        readings += prices
+        messages.append((week_ms - rng.choice([1, 48, 500]) * HOUR_MS, _list_of(prices)))
+    return Uploads(readings, messages)

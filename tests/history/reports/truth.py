@@ -8,6 +8,7 @@ from statistics import fmean
 from tests.history.reports.sensors import DAY_MS, HOUR_MS
 
 PLAIN = {"mean": fmean, "min": min, "max": max}
+TOTALS = {"sum": sum, "count": len}
 
 
 def consumption(counts, question):
@@ -22,17 +23,15 @@ def _used_at(counts, time_ms):
     return earlier.used + (later.used - earlier.used) * (time_ms - earlier.time_ms) / (later.time_ms - earlier.time_ms)
 
 
-def look_back_ms(question):
-    return max(DAY_MS, question.step_ms)
-
-
 def is_deep_in_dropout(counts, question):
     """Return whether all readings in and near a range are one dropout, which then looks like an idle counter.
 
-    A reading is near if it is within a day, or is the nearest one within the `look_back` of `increase`.
+    A reading is near if it is within a day, or is the nearest one. `increase` looks for that within a day or a step,
+    and further only if it has found no earlier reading.
     """
-    margin_ms = look_back_ms(question)
-    counts = [one for one in counts if question.from_ms - margin_ms <= one.time_ms <= question.until_ms + margin_ms]
+    margin_ms = max(DAY_MS, question.step_ms)
+    if any(0 < question.from_ms - count.time_ms <= margin_ms for count in counts):
+        counts = [one for one in counts if question.from_ms - margin_ms <= one.time_ms <= question.until_ms + margin_ms]
     times = [count.time_ms for count in counts]
     first = min(bisect_left(times, question.from_ms - DAY_MS), bisect_left(times, question.from_ms) - 1)
     end = max(bisect_left(times, question.until_ms + DAY_MS), bisect_left(times, question.until_ms) + 1)
@@ -41,8 +40,7 @@ def is_deep_in_dropout(counts, question):
 
 def increase(counts, question):
     """Return the usage by step, and the number of resets."""
-    has_earlier = any(0 < question.from_ms - count.time_ms <= look_back_ms(question) for count in counts)
-    good = [one for one in counts if not one.is_dropout and (has_earlier or one.time_ms >= question.from_ms)]
+    good = [one for one in counts if not one.is_dropout]
     used, resets = defaultdict(int), 0
     for earlier, later in pairwise(good[:1] + good):
         if question.from_ms <= later.time_ms < question.until_ms:
@@ -71,4 +69,4 @@ def plain(readings, question, aggregate):
     for time_ms, value in readings:
         if question.from_ms <= time_ms < question.until_ms:
             values[question.step_of(time_ms)].append(value)
-    return {step_ms: PLAIN[aggregate](found) for step_ms, found in values.items()}
+    return {step_ms: (PLAIN | TOTALS)[aggregate](found) for step_ms, found in values.items()}

@@ -111,6 +111,11 @@ def test_another_encoding_is_refused_unless_it_is_named(read, encoding, line):
         ("start,end,v\n2024-03-13,2024-03-14,1", 2, "--time-column"),
         ("time;v\n2024-03-13;1.234", 2, "--decimal"),
         ("time,v\n2024-03-13,1\n2024-03-14,21,5", 3, "has 3 cells"),
+        ("time,v,p,a,b\n2024-03-13,28,09,1013,25,,", 2, "has 7 cells"),
+        ("time,v,note\n2024-03-13,28,\n2024-03-14,28,09,", 3, "has 4 cells"),
+        ("time,v,note\n2024-03-13,28,09,", 2, "'28,09' may be one number"),
+        ('time,v\n"2024-03-13,1"', 2, "single cell"),
+        ("time,v\n2024-03-13;1", 2, "separate the cells with commas"),
         ('time,v\n2024-03-13,"1\n2024-03-14,2\n', 2, "quotation marks"),
         ("time,topic,v\n2024-03-13,a,1\n2024-03-13,b,1", 3, "leave out --topic"),
         ('{"time": "2024-03-13", "v": 1}\n{"v": 1}', 2, "has no time"),
@@ -417,3 +422,15 @@ def test_a_very_long_column_name_is_not_repeated_in_each_row(read):
     with pytest.raises(UnusableFileError, match="has more than 1,024 characters"):
         read(data)
     assert read(data, fields=[("short", name)]) == [("2024-03-12 13:00", {"short": 1})]
+
+
+@pytest.mark.parametrize(
+    ("text", "flags"),
+    [
+        ("time,a,b\n2024-03-13,28,9,", {"decimal_mark": "."}),
+        ("time,a,b\n2024-03-13,28,9,\n2024-03-14,28.5,9,", {}),
+        ("time;a;b\n2024-03-13;28;9;", {}),
+    ],
+)
+def test_rows_may_end_with_a_separator_that_the_header_lacks(read, text, flags):
+    assert read(text, **flags)[0][1] == {"a": 28, "b": 9}
