@@ -48,7 +48,7 @@ def test_mean_min_and_max_hold_in_a_range_of_time(asked, values):
 
 def test_too_many_held_steps_are_refused_with_a_remedy_that_works():
     with pytest.raises(Problem, match="hold=false"):
-        ask_oven(step="1ms", **FIRST_DAY)
+        ask_oven(step="1ms", hold="true", **FIRST_DAY)
     assert ask_oven(step="1ms", hold="false", **FIRST_DAY)["series"][0]["points"][0]["value"] == 32
 
 

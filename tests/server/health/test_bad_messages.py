@@ -19,6 +19,7 @@ pytestmark = pytest.mark.slow
 
 BAD = {"kwh": 2, "poison": True}
 HUGE_PACK = [{"bn": "b" * 50_000}, *({"n": str(number), "v": 1} for number in range(8000))]
+TOO_DEEP = {"kwh": 9, "x": json.loads("[" * 1000 + "]" * 1000)}
 
 
 @pytest.fixture
@@ -53,7 +54,13 @@ def open_alarms(site):
 
 
 @pytest.mark.parametrize(
-    ("bad", "reason"), [(BAD, "internal error (KeyError)"), (HUGE_PACK, "the message repeats too much")], ids=range(2)
+    ("bad", "reason"),
+    [
+        (BAD, "internal error (KeyError)"),
+        (HUGE_PACK, "the message repeats too much"),
+        (TOO_DEEP, "the message's JSON has more than 1,000 levels"),
+    ],
+    ids=range(3),
 )
 def test_the_alarm_check_evaluates_the_messages_around_a_bad_one(site, poison, bad, reason):
     site.start(topics=[WITH_ALARM])
