@@ -172,13 +172,14 @@ class Ovens(Reports):
                 compare(found[topic], expected, aggregate, topic, question.parameters)
                 compare(unweighted[topic], truth.plain(changes, question, "mean"), "hold=false", question.parameters)
             if question.step_ms and aggregate != "hours":
-                await self._check_sparse(question, aggregate, found)
+                await self._check_sparse(question, aggregate)
 
-    async def _check_sparse(self, question, aggregate, whole):
+    async def _check_sparse(self, question, aggregate):
         """With a limit that the changes fit, but not the steps, only the points between two equal ones are missing."""
+        whole = await self.ask(question, "oven/+", "temp", aggregate, step="30m")
         limit = 6 * sum(len(changes) + 1 for changes in self.ovens.values())
         with patch.object(history, "MAX_INTERVALS", limit):
-            sparse = await self.ask(question, "oven/+", "temp", aggregate)
+            sparse = await self.ask(question, "oven/+", "temp", aggregate, step="30m")
         for topic, values in whole.items():
             value, filled = None, {}
             for step_ms in values:
