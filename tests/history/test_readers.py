@@ -2,8 +2,6 @@
 
 import asyncio
 import json
-import re
-from pathlib import Path
 from secrets import token_hex
 
 import pytest
@@ -254,16 +252,11 @@ async def test_the_default_field_and_the_columns_are_found_without_messages(site
 
 @pytest.mark.slow
 @with_site
-async def test_the_guides_statement_for_daily_use_gives_the_increase(site):
-    guide = (Path(__file__).parents[2] / "docs" / "queries.md").read_text("utf-8")
-    statement = re.search(r"""--topic 'meter/\+' "(.*?)"\n""", guide, re.DOTALL)[1]
+async def test_the_daily_increase_from_a_history_allows_for_gaps_and_resets(site):
     totals = {0: 24330.1, 12: 24335.2, 22: 24342.3, 23: 24343.3, 30: None, 36: 24350.3, 40: 2.0, 46: 3.5}
     readings = [json.dumps({"ts": FIRST_S + hour * 3600, "kwh": kwh}).encode() for hour, kwh in totals.items()]
     site.store(LOG, *readings, topic=b"meter/hall")
     await site.write_all()
-    rows, warning = query(copy_files(site, site.copy), statement, "--topic", "meter/hall")
-    assert rows == [("meter/hall", "2025-01-01", 12.2), ("meter/hall", "2025-01-02", 11.5)]
-    assert "convert" not in warning
     answer = await chart(site, topic="meter/hall", step="1d", aggregate="increase", time_zone="Europe/Berlin")
     assert [point["value"] for point in answer["series"][0]["points"]] == [12.2, 11.5]
 

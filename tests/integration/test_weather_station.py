@@ -54,13 +54,13 @@ def test_frost_within_a_batch_raises_an_alarm_but_a_sentinel_does_not(broker):
     assert [(one["state"], one["value"]) for one in alarms] == [("below", -0.3), ("ok", 4.6)]
 
 
-def test_a_resent_batch_doubles_a_sum_but_not_an_increase(broker):
+def test_a_resent_batch_changes_neither_a_sum_nor_an_increase(broker):
     day = [{"rain": 5 * (number == 8), "rain_today": int(number >= 8)} for number in range(PER_DAY)]
     day[50] = {"rain": FAILED, "rain_today": FAILED}
     batches = hourly_batches(day * 2)
-    for sent, sums in (batches, [1, 1]), ([batches[1]], [2, 1]):
+    for sent in batches, [batches[1]]:
         publish_all(broker.port, "station/c", sent)
-        assert chart(broker, "station/c", "rain", "sum") == sums
+        assert chart(broker, "station/c", "rain", "sum") == [1, 1]
         assert chart(broker, "station/c", "rain_today", "increase") == [1, 1]
 
 

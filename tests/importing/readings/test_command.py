@@ -72,7 +72,8 @@ class Room:
         self.file.write_text("time,temp\n" + "".join(f"2025-01-01 {hour}:00,{temp}\n" for hour, temp in readings))
 
     def run(self, *flags):
-        return self.broker.run("import", "readings", self.file, "--topic", self.topic, *flags)
+        topic = () if "--topic" in flags else ("--topic", self.topic)
+        return self.broker.run("import", "readings", self.file, *topic, *flags)
 
     def apply(self, *flags):
         ran = self.run("--apply", "--json", *flags)
