@@ -21,11 +21,11 @@ from highway.broker.extensions.bookmarks import (
 from highway.broker.logs.feed import Feed, gaps_between
 from highway.broker.logs.losses import is_reported
 from highway.broker.logs.subscription import Subscription
+from highway.broker.lookups import let_others_run
 from highway.broker.sessions import positions
 from highway.broker.sessions.recipient import Recipient
 from highway.broker.sessions.session import Session
 from highway.broker.special_topics import GAP_TOPICS
-from highway.broker.turns import let_others_run
 from highway.errors import OffsetNotFoundError, StorageError
 from highway.foundations.coroutines import answer_to
 from highway.foundations.stored_keys import BOOKMARK_SECRET

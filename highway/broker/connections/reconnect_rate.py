@@ -13,11 +13,12 @@ from operator import attrgetter
 from highway.broker.access.rates import MAX_WAIT_S
 from highway.broker.access.token_bucket import TokenBuckets
 from highway.broker.core import Core
-from highway.foundations.coroutines import wait_for
 
 
 @dataclass(slots=True, eq=False)
-class _Waiting:
+class Place:
+    """A connection's place in its line."""
+
     opened_at: float
     go_on: Callable[[], None] | None = None
 
@@ -31,28 +32,28 @@ class ReconnectRate:
     def __init__(self, core: Core) -> None:
         self._core = core
         self._buckets = TokenBuckets()
-        self._lines: dict[str, list[_Waiting]] = {}  # oldest first
+        self._lines: dict[str, list[Place]] = {}  # oldest first
 
     def admits(self, key: str) -> bool:
-        """Charge a connection if it may log in now. Otherwise return False; the caller must then `wait`."""
+        """Charge a connection if it may log in now. Otherwise return False; the caller must then `join`."""
         if key in self._lines:
             return False
         core = self._core
         return not self._buckets.take(key, core.settings.reconnect_rate, 1, core.clock.monotonic(), on_credit=False)
 
-    async def wait(self, key: str, opened_at: float) -> None:
-        """Wait for a connection's turn. Closing the coroutine takes the connection out of its line."""
+    def join(self, key: str, opened_at: float) -> Place:
+        """Put a connection in its line. The caller must `leave` after its turn has come, or if the connection ends."""
         self._core.counters.limited["reconnect_rate"] += 1
         if key not in self._lines:
             self._lines[key] = []
             self._core.scheduler.call_soon(self._serve, key)
-        line, waiting = self._lines[key], _Waiting(opened_at)
-        insort(line, waiting, key=attrgetter("opened_at"))
-        try:
-            await wait_for(waiting.wait)
-        finally:
-            line.remove(waiting)
-            waiting.go_on = None
+        place = Place(opened_at)
+        insort(self._lines[key], place, key=attrgetter("opened_at"))
+        return place
+
+    def leave(self, key: str, place: Place) -> None:
+        self._lines[key].remove(place)
+        place.go_on = None
 
     def _serve(self, key: str) -> None:
         core, line = self._core, self._lines[key]

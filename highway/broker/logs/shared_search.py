@@ -1,6 +1,6 @@
 """Search a range of a log for the messages of many topic filters, in one read.
 
-The messages are handed on as they are found, so a search needs no memory for its results. Only a lookup (see `turns`)
+The messages are handed on as they are found, so a search needs no memory for its results. Only a lookup (see `lookups`)
 may await these functions.
 
 A deletion waits for the search. If a flood filled the log faster than the search reads it, each deletion would take
@@ -14,8 +14,8 @@ from functools import partial
 from itertools import compress
 from operator import not_
 
+from highway.broker.lookups import let_others_run
 from highway.broker.topic_tables import TopicCache, TopicMap
-from highway.broker.turns import let_others_run
 from highway.errors import OffsetNotFoundError, StorageError
 from highway.foundations.coroutines import answer_to
 from highway.foundations.matching import matches

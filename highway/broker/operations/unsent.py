@@ -6,11 +6,11 @@ from typing import NamedTuple
 
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.stored_messages import next_records
+from highway.broker.lookups import let_others_run
 from highway.broker.sessions.reader import SessionReader
 from highway.broker.sessions.revoked_subscriptions import unrevoked_filters
 from highway.broker.sessions.session import Session
 from highway.broker.sessions.waiting_message import WaitingMessage
-from highway.broker.turns import let_others_run
 from highway.errors import StorageError
 from highway.foundations.record_fields import COMMIT_MS, OFFSET, TOPIC
 from highway.storage import Record

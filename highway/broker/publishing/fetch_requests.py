@@ -13,9 +13,9 @@ from highway.broker.core import Core
 from highway.broker.extensions.replay_requests import LogRequest, parse_special
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.router import Router
+from highway.broker.lookups import let_others_run
 from highway.broker.message import Message, without_publisher
 from highway.broker.sessions.recipient import Recipient
-from highway.broker.turns import let_others_run
 from highway.errors import OffsetError, OffsetNotFoundError, ProtocolError, StorageError
 from highway.foundations.coroutines import answer_to
 from highway.foundations.record_fields import COMMIT_MS, PAYLOAD, PROPERTIES, TOPIC

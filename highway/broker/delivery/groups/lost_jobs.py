@@ -23,9 +23,9 @@ from typing import NamedTuple
 from highway.broker.logs.backlog import offset_of
 from highway.broker.logs.counting import Remaining, Tally, Waiting
 from highway.broker.logs.feed import messages_between
+from highway.broker.lookups import let_others_run
 from highway.broker.recent_losses import Part, loss_puts
 from highway.broker.retention_hooks import RetentionStep
-from highway.broker.turns import let_others_run
 from highway.clock import SHORT_RETENTION_MS
 from highway.errors import StorageError
 from highway.foundations.record_fields import OFFSET
