@@ -29,6 +29,7 @@ WEAKLY_HELD = {
 }
 # One function of each recursion whose depth no client and no file decides.
 SHALLOW = {
+    "AclRule.for_claims",  # once more, without stored claims
     "CommitTime._read_both_clocks",  # three attempts
     "Inflight._forget_cursors",  # leaves no cursor to forget
     "Publisher.on_publish",  # again only after a wait

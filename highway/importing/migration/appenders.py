@@ -3,7 +3,6 @@
 from functools import partial
 
 from highway.errors import StorageError
-from highway.foundations import coroutines
 from highway.storage import Engine, RecordBatch, Storage
 from highway.storage.segment.records import SparseBatch
 from highway.storage_access.callbacks import called_back, result_of
@@ -56,7 +55,7 @@ class _DirectoryAppender(Appender):
             await self._checkpoint()
             self._bypasses_journal = True
         await self._drain()
-        await result_of(partial(coroutines.run, log.append_unjournalled(batch)))
+        await result_of(partial(log.append_unjournalled, batch))
 
     async def _seal_if_old(self, batch: RecordBatch) -> None:
         """Start a new segment if the active one would span too much time with `batch`."""

@@ -9,7 +9,7 @@ import logging
 from collections import defaultdict
 
 from highway.broker.delivery.groups.group import Group
-from highway.broker.logs.cursor import Reader
+from highway.broker.logs.reader import Reader
 from highway.broker.operations import administration
 from highway.broker.recent_losses import recently_missed
 
