@@ -5,7 +5,7 @@ import uuid
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cache
-from typing import Any
+from typing import Any, Final
 
 from highway.broker.access.authentication import Answer, Authenticator, Login
 from highway.broker.access.authorisation import Permission, Permissions
@@ -54,14 +54,15 @@ from .prefixed_clients import PrefixedPublisher
 from .prefixed_logins import OTHER_PREFIX, enter_prefix, has_other_prefix, refused_as
 from .publish import Publisher
 
-logger = logging.getLogger("highway.broker")
+logger: Final = logging.getLogger("highway.broker")
 
-MAX_RECEIVE_MAXIMUM = 65_535  # the largest value of the property
+MAX_RECEIVE_MAXIMUM: Final = 65_535  # the largest value of the property
 # Client ids are limited because the key of each stored subscription and position contains the client id. With a client
 # id of 65,535 bytes, a SUBSCRIBE of 100 KB would take half a gigabyte.
-MAX_CLIENT_ID_BYTES = 512
-ASSIGNED_PREFIX = "auto-"  # prefix of the client ids that the broker assigns
-_NO_BRIDGE, _BOOKMARKING = BridgeKind.NONE, BridgeKind.BOOKMARKING  # attributes of an enum are slow
+MAX_CLIENT_ID_BYTES: Final = 512
+ASSIGNED_PREFIX: Final = "auto-"  # prefix of the client ids that the broker assigns
+_NO_BRIDGE: Final = BridgeKind.NONE
+_BOOKMARKING: Final = BridgeKind.BOOKMARKING
 
 
 class Verdict:

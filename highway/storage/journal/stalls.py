@@ -3,14 +3,15 @@
 import logging
 from collections.abc import Callable
 from pathlib import Path
+from typing import Final
 
 from .journal import Journal
 
-STALL_S = 1.0
+STALL_S: Final = 1.0
 # A wait counts as an outage only after this time, because a sync can take seconds on an SD card or a busy disk.
-OUTAGE_S = 10.0
+OUTAGE_S: Final = 10.0
 
-_logger = logging.getLogger(__name__)
+_logger: Final = logging.getLogger(__name__)
 
 
 class StallWatch:
