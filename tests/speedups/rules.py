@@ -1,18 +1,20 @@
 """Find what mypyc compiles without an error, but into code that behaves differently.
 
-A rule gets all modules, and yields the module, the node and the remedy for each place that breaks it.
+A rule gets all modules, and yields the module, the node and the remedy for each place that breaks it. probes.py shows
+why each rule is needed.
 """
 
+import abc
 import ast
-import asyncio
+import builtins
 import dataclasses
 import enum
 import functools
+import types
 import typing
 import weakref
 
-from highway.errors import HighwayError
-from tests.speedups.source import FUNCTIONS, ancestors, enclosing, last_name, qualified_name, run_by, waits_in
+from tests.speedups.source import FUNCTIONS, ancestors, enclosing, last_name, qualified_name, run_by
 
 RULES = []
 
@@ -20,13 +22,11 @@ RULES = []
 LAZY = {"any", "all", "next", "sum"}
 EAGER = {"list", "tuple", "set", "frozenset", "dict", "bytes", "bytearray", "array", "Counter", "min", "max", "sorted"}
 EAGER_METHODS = {"join", "extend", "update", "fromkeys", "union", "difference_update", "writelines"}
-# Their `__aexit__` never waits.
-PROMPT_EXITS = (asyncio.timeout, asyncio.timeout_at)
+# mypyc looks for any other class of a field among the module's globals.
+KNOWN_BUILTINS = (bool, int, float, complex, str, bytes, bytearray, memoryview, tuple, list, dict, set, frozenset)
+KNOWN_BUILTINS += (range, slice, type)
 # For a weak reference whose annotation is `object` or a protocol: the classes that it really holds.
-WEAKLY_HELD = {
-    ("highway.broker.logs.router", "object"): ["Permissions", "Publisher", "Router"],
-    ("highway.storage.log.drainer", "Drained"): ["Log"],
-}
+WEAKLY_HELD = {("highway.storage.log.drainer", "Drained"): ["Log"]}
 # One function of each recursion whose depth no client and no file decides.
 SHALLOW = {
     "AclRule.for_claims",  # once more, without stored claims
@@ -81,60 +81,40 @@ def is_protocol(kind):
     return getattr(kind, "_is_protocol", False)
 
 
-# 1. Waiting. A compiled coroutine that waits while it handles an exception leaves that exception to the whole thread.
+# 1. Waiting
 
 
 @rule
-def no_wait_in_except(sources):
-    for source, handler in compiled_nodes(sources, ast.ExceptHandler):
-        for wait in waits_in(handler.body):
-            yield (
-                source,
-                wait,
-                "a wait inside `except` can crash the process; keep the exception, and wait after the block",
-            )
+def no_waiting(sources):
+    for source, function in compiled_nodes(sources, *FUNCTIONS):
+        if isinstance(function, ast.AsyncFunctionDef) or types.coroutine in map(
+            source.resolve, function.decorator_list
+        ):
+            yield source, function, "move this coroutine to an interpreted module"
+        elif yields_in(function.body):
+            for node in run_by(function.body):
+                for inner in yields_in([node]) if isinstance(node, ast.Try | ast.TryStar | ast.With) else []:
+                    yield source, inner, "yield outside of `try` and `with`, or in an interpreted module"
+                if isinstance(node, ast.Attribute) and is_narrowed(source, node):
+                    yield source, node, f"`{node.attr}` would have to keep its type across a `yield`; use a local copy"
 
 
-@rule
-def no_wait_in_finally(sources):
-    for source, statement in compiled_nodes(sources, ast.Try):
-        for wait in waits_in(statement.finalbody):
-            yield (
-                source,
-                wait,
-                "a wait inside `finally` raises other tasks' exceptions; move it to an interpreted module",
-            )
+def yields_in(statements):
+    return [node for node in run_by(statements) if isinstance(node, ast.Yield | ast.YieldFrom)]
 
 
-@rule
-def no_exit_that_waits(sources):
-    for source, statement in compiled_nodes(sources, ast.AsyncWith):
-        for item in statement.items:
-            if source.resolve(getattr(item.context_expr, "func", None)) not in PROMPT_EXITS:
-                yield (
-                    source,
-                    statement,
-                    "an `__aexit__` that waits can crash the process; use `try` and a plain `finally`",
-                )
-
-
-@rule
-def no_cleanup_after_yield(sources):
-    for source, statement in compiled_nodes(sources, ast.Try, ast.With):
-        function = enclosing(statement, *FUNCTIONS)
-        if function is None or "contextmanager" in map(last_name, function.decorator_list):
-            continue
-        if isinstance(statement, ast.With):
-            guarded = statement.body
-        else:
-            guarded = [*statement.body, *statement.orelse] if statement.finalbody else []
-        for node in run_by(guarded):
-            if isinstance(node, ast.Yield | ast.YieldFrom):
-                yield (
-                    source,
-                    node,
-                    "an abandoned generator skips `finally` and the exit of `with`; let the caller clean up",
-                )
+def is_narrowed(source, attribute):
+    """Return whether mypy learns the type of an attribute here, which mypyc enforces at each later read."""
+    match attribute.parent:
+        case ast.Compare(comparators=[ast.Constant(value=None)]) | ast.Match():
+            return True
+        case ast.Call(func=ast.Name(id="isinstance" | "type" | "callable"), args=[first, *_]):
+            return first is attribute
+        case ast.Assign() if is_stored(attribute):
+            return isinstance(annotation_of(source, attribute), ast.BinOp)
+    is_tested = getattr(attribute.parent, "test", None) is attribute
+    is_operand = isinstance(attribute.parent, ast.BoolOp | ast.UnaryOp)
+    return (is_tested or is_operand) and isinstance(annotation_of(source, attribute), ast.BinOp)
 
 
 # 2. Classes
@@ -142,22 +122,38 @@ def no_cleanup_after_yield(sources):
 
 @rule
 def no_mixed_family(sources):
-    by_name = {source.name: source for source in sources}
-    interpreted = {name for name, source in by_name.items() if not source.is_compiled}
-    for source, node, kind in native_classes(sources):
-        for base in kind.__bases__:
-            if base.__module__ in interpreted and not is_protocol(base):
-                yield source, node, f"the base of {node.name} is interpreted; compile {base.__module__} too, or neither"
-        is_open = mypyc_attribute(node, "allow_interpreted_subclasses")
-        for child in kind.__subclasses__():
-            if child.__module__ not in interpreted:
-                continue
-            other = by_name[child.__module__]
-            place = next(found for found in other.nodes(ast.ClassDef) if found.name == child.__name__)
-            if not is_open:
-                yield other, place, f"the base of {place.name} is compiled; compile this module too, or neither"
-            elif again := fields_of(node) & names_in(place):
-                yield other, place, f"compiled code ignores that {place.name} redefines {min(again)}; assign it instead"
+    interpreted = {source.name: source for source in sources if not source.is_compiled}
+    for _, node, kind in native_classes(sources):
+        for child in descendants(kind):
+            if other := interpreted.get(child.__module__):
+                place = next(found for found in other.nodes(ast.ClassDef) if found.name == child.__name__)
+                if not mypyc_attribute(node, "allow_interpreted_subclasses"):
+                    yield other, place, f"give {node.name} `mypyc_attr(allow_interpreted_subclasses=True)`"
+                elif again := fields_of(node) & names_in(place):
+                    yield other, place, f"compiled code ignores that this redefines {min(again)}; assign it instead"
+
+
+def descendants(kind):
+    return [found for child in kind.__subclasses__() for found in (child, *descendants(child))]
+
+
+@rule
+def no_isinstance_with_an_abc(sources):
+    """A compiled class shares the caches of `ABCMeta` with its base. Only a compiled test for one class bypasses them."""
+    kinds = [kind for _, _, kind in native_classes(sources) if isinstance(kind, abc.ABCMeta)]
+    for source in sources:
+        is_user = any(kind.__name__ in source.text for kind in kinds)
+        for node in source.nodes(ast.Call, ast.MatchClass) if is_user else []:
+            match node:
+                case ast.Call(func=ast.Name(id="isinstance"), args=[_, ast.Name()]) if source.is_compiled:
+                    continue
+                case ast.Call(func=ast.Name(id="isinstance" | "issubclass"), args=[_, asked]) | ast.MatchClass(asked):
+                    if any(source.resolve(part) is kind for part in ast.walk(asked) for kind in kinds):
+                        yield (
+                            source,
+                            node,
+                            "this gives wrong answers; remove `ABC` and protocols from the class's bases",
+                        )
 
 
 def names_in(node):
@@ -180,28 +176,11 @@ def fields_of(node):
 
 
 @rule
-def no_starred_arguments_for_super(sources):
-    for source, call in compiled_nodes(sources, ast.Call):
-        is_starred = any(isinstance(argument, ast.Starred) for argument in call.args)
-        has_mapping = any(word.arg is None for word in call.keywords)
-        if (is_starred or has_mapping) and last_name(getattr(call.func, "value", None)) == "super":
-            yield source, call, "`super()` passes starred arguments on as one; name each argument"
-
-
-@rule
 def no_cached_property(sources):
-    for source, node, _ in native_classes(sources):
+    for source, node in compiled_nodes(sources, ast.ClassDef):
         for method in node.body:
             if functools.cached_property in map(source.resolve, getattr(method, "decorator_list", [])):
                 yield source, method, "`cached_property` doesn't cache in a compiled class; keep the value in a field"
-
-
-@rule
-def no_nested_function(sources):
-    for source in sources:
-        for node in source.nodes(*FUNCTIONS) if source.is_compiled else []:
-            if enclosing(node, *FUNCTIONS):
-                yield source, node, "each call leaves a reference cycle; use a method and `partial`"
 
 
 @rule
@@ -215,6 +194,16 @@ def no_class_variable_in_a_dataclass(sources):
             held = source.resolve(getattr(statement.annotation, "slice", None))
             if getattr(held, "__module__", None) not in interpreted:
                 yield source, statement, "a `ClassVar` of a dataclass becomes a field; use a constant or a property"
+
+
+@rule
+def no_field_of_the_type_object(sources):
+    for source, node, kind in compiled_classes(sources):
+        for statement in node.body if dataclasses.is_dataclass(kind) or issubclass(kind, tuple) else []:
+            annotation = getattr(statement, "annotation", None)
+            held = source.resolve(annotation.value if isinstance(annotation, ast.Subscript) else annotation)
+            if isinstance(held, type) and held is vars(builtins).get(held.__name__) and held not in KNOWN_BUILTINS:
+                yield source, statement, f"a field of the type `{held.__name__}` fails at import; write `Any`"
 
 
 @rule
@@ -234,10 +223,10 @@ def no_length_without_truth(sources):
 
 @rule
 def no_weak_reference(sources):
-    natives = [
-        (source, node, kind) for source, node, kind in native_classes(sources) if not issubclass(kind, Exception)
-    ]
-    remedy = "a compiled class can't be weakly referenced; hold {} in another way, or leave it interpreted"
+    natives = list(native_classes(sources))
+    able = {kind for _, node, kind in natives if mypyc_attribute(node, "weakrefs")}
+    natives = [(source, node, kind) for source, node, kind in natives if able.isdisjoint(kind.__mro__)]
+    remedy = "{} can't be weakly referenced; give its topmost compiled class `mypyc_attr(weakrefs=True)`"
     for source, node, _ in natives:
         words = [getattr(part, "value", None) for part in run_by(node.body) if isinstance(part, ast.Constant)]
         words += [word.arg for decorator in node.decorator_list for word in getattr(decorator, "keywords", [])]
@@ -332,30 +321,34 @@ def no_generator_expression(sources):
 
 
 @rule
-def no_loop_that_replaces_its_sequence(sources):
-    for source, loop in compiled_nodes(sources, ast.For):
-        names = [node for node in run_by([loop.target, *loop.body]) if isinstance(node, ast.Name)]
-        stored = {node.id for node in names if is_stored(node) and not ends_loop(node)}
-        for name in stored & read_in_each_round(loop.iter):
-            yield source, loop, f"the loop would go on with the new value of `{name}`; assign another variable"
+def no_closure_over_a_function(sources):
+    for source, function in compiled_nodes(sources, *FUNCTIONS):
+        closures = [node for node in run_by(function.body) if isinstance(node, (*FUNCTIONS, ast.Lambda))]
+        names = {getattr(closure, "name", None) for closure in closures}
+        for node in [part for closure in closures for part in ast.walk(closure)]:
+            if isinstance(node, ast.Name) and node.id in names:
+                yield source, node, f"each call leaves a reference cycle; make `{node.id}` a method, and use `partial`"
 
 
-def ends_loop(node):
-    """Return whether the innermost block around `node` ends by leaving the loop."""
-    statement = enclosing(node, ast.stmt)
-    blocks = [block for _, block in ast.iter_fields(statement.parent) if isinstance(block, list) and statement in block]
-    return not isinstance(statement, ast.For) and isinstance(blocks[0][-1], ast.Break | ast.Return | ast.Raise)
+@rule
+def no_final_tuple_of_floats(sources):
+    for source, statement in compiled_nodes(sources, ast.AnnAssign):
+        is_final_tuple = last_name(statement.annotation) == "Final" and isinstance(statement.value, ast.Tuple)
+        has_fixed_length = not ast.unparse(statement.annotation).endswith("...]]")
+        if is_final_tuple and has_fixed_length and has_only_floats(source.resolve(statement.target)):
+            yield source, statement, "reading this raises NameError; declare it as `Final[tuple[float, ...]]`"
 
 
-def read_in_each_round(iterable):
-    match iterable:
-        case ast.Name(id=name):
-            return {name}
-        case ast.Call(func=ast.Name(id="range"), args=arguments):
-            return read_in_each_round(arguments[:2][-1])
-        case ast.Call(func=ast.Name(id="enumerate" | "zip" | "reversed"), args=arguments):
-            return set().union(*map(read_in_each_round, arguments))
-    return set()
+def has_only_floats(value):
+    return all(map(has_only_floats, value)) if value and isinstance(value, tuple) else isinstance(value, float)
+
+
+@rule
+def no_cast_of_none(sources):
+    for source, call in compiled_nodes(sources, ast.Call):
+        match call.args:
+            case [_, ast.Constant(value=None)] if source.resolve(call.func) is typing.cast:
+                yield source, call, "types are enforced despite `cast`; allow None in the type, or pass a real value"
 
 
 @rule
@@ -378,21 +371,6 @@ def is_unboxed(source, annotation):
             return not ast.unparse(annotation).endswith("...]")
     alias = source.resolve(annotation)
     return typing.get_origin(alias) is tuple and ... not in typing.get_args(alias)
-
-
-@rule
-def no_cause_that_is_read(sources):
-    read = []
-    for source in sources:
-        for node in source.nodes(ast.Attribute) if "__cause__" in source.text else []:
-            handler = enclosing(node, ast.ExceptHandler)
-            if node.attr == "__cause__" and not is_stored(node) and handler:
-                read += filter(None, map(source.resolve, getattr(handler.type, "elts", [handler.type])))
-    read = [kind for kind in read if kind not in (Exception, HighwayError)]  # these wait for a library's error
-    for source, statement in compiled_nodes(sources, ast.Raise):
-        raised = source.resolve(getattr(statement.exc, "func", statement.exc))
-        if isinstance(statement.cause, ast.Name) and isinstance(raised, type) and issubclass(raised, tuple(read)):
-            yield source, statement, "mypyc drops `from`, but a handler reads this cause; assign `__cause__` first"
 
 
 @rule

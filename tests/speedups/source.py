@@ -15,7 +15,6 @@ from highway import speedups
 
 ROOT = Path(highway.__file__).parents[1]
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
-WAITS = (ast.Await, ast.Yield, ast.YieldFrom, ast.AsyncWith, ast.AsyncFor)
 
 
 @dataclass
@@ -104,10 +103,6 @@ def run_by(statements):
         yield node
         if not isinstance(node, (*FUNCTIONS, ast.Lambda)):
             yield from run_by(ast.iter_child_nodes(node))
-
-
-def waits_in(statements):
-    return [node for node in run_by(statements) if isinstance(node, WAITS)]
 
 
 def last_name(node):
