@@ -26,10 +26,13 @@ EAGER_METHODS = {"join", "extend", "update", "fromkeys", "union", "difference_up
 KNOWN_BUILTINS = (bool, int, float, complex, str, bytes, bytearray, memoryview, tuple, list, dict, set, frozenset)
 KNOWN_BUILTINS += (range, slice, type)
 # For a weak reference whose annotation is `object` or a protocol: the classes that it really holds.
-WEAKLY_HELD = {("highway.storage.log.drainer", "Drained"): ["Log"]}
+WEAKLY_HELD = {
+    ("highway.broker.logs.router", "object"): ["Permissions", "Publisher", "Router"],
+    ("highway.storage.log.drainer", "Drained"): ["Log"],
+}
 # One function of each recursion whose depth no client and no file decides.
 SHALLOW = {
-    "AclRule.for_claims",  # once more, without stored claims
+    "AclRule._for_stored_claims",  # once more, with claims that aren't stored
     "CommitTime._read_both_clocks",  # three attempts
     "Inflight._forget_cursors",  # leaves no cursor to forget
     "Publisher.on_publish",  # again only after a wait
