@@ -12,7 +12,8 @@ Owner: the event loop.
 import asyncio
 from collections.abc import Sequence
 
-from highway.broker.logs.feed import Feed, FormerLog, FormerLogs
+from highway.broker.logs.feed import Feed
+from highway.broker.logs.former_log_lists import FormerLog, FormerLogs
 from highway.forwarding.policy import SendFailure
 from highway.forwarding.positions import Positions
 from highway.forwarding.readers import NO_END, RangeReader, SourceReader, SourceTrack

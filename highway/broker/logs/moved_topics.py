@@ -13,7 +13,8 @@ from collections.abc import Container, Iterable
 from highway.mqtt.topics import intersection, matches
 
 from .cursor import Cursor
-from .feed import NO_LIMIT, Feed, FormerLog
+from .feed import NO_LIMIT, Feed
+from .former_log_lists import FormerLog
 
 WAIT = b""  # returned by `MovedTopics.examine` if the cursor must stop before the message
 

@@ -3,7 +3,7 @@
 import pytest
 
 from highway.broker.extensions.bridge_properties import FLAG_COPIED_TRAIL, ORIGIN, Trail, as_published
-from highway.broker.logs.feed import FormerLog
+from highway.broker.logs.former_log_lists import FormerLog
 from highway.errors import StorageError
 from highway.sinks.unpack.origins import origin_of
 from highway.sinks.unpack.readings import ReadingKind, SensorMessage
