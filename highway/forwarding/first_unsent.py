@@ -17,9 +17,7 @@ from .readers import RangeReader
 from .sources import SCAN_RECORDS
 
 
-async def first_unsent(
-    positions: Positions, feed: Feed, end: int, is_too_old: Callable[[Record], bool] = lambda _: False
-) -> int:
+async def first_unsent(positions: Positions, feed: Feed, end: int, is_too_old: Callable[[Record], bool]) -> int:
     """Return the offset of the first message below `end` that is still to be sent, or `end`. Raises StorageError.
 
     A message that waits for a retry counts, but a dead letter doesn't.

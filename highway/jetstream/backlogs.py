@@ -8,6 +8,7 @@ The free space is that of the fullest NATS server. Only `storage.monitors` tells
 
 import asyncio
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
@@ -37,6 +38,7 @@ class _Look(NamedTuple):
 
     pieces: list[int]  # the sizes of the spared stream messages, in runs
     awaited: int
+    node: str  # whose reader waits; "" if that is unknown
     settings: LogSettings
     next_at: float  # monotonic time
     next_bytes: int
@@ -72,16 +74,18 @@ class StreamBacklogs:
         before = self._looks.pop(log.name, None)
         if settings.firm() != settings and not self._is_full(log):
             start, _ = await log.end_of_excess(settings.firm())
-            enough = 0 if before is None else before.awaited + 1
-            if start < end and (awaited := await self._first_awaited(Search(log.name, end.offset, enough))):
+            if start < end and (found := await self._first_awaited(log.name, end.offset, before)):
+                awaited, node = found
                 start = max(start, await log.end_below(max(awaited.offset, start.offset)))
-                end, spared = await self._fit(log, start, end, awaited)
+                end, spared = await self._fit(log, start, end, awaited, node)
         if spared is not None or log.name in self._node.spared:
             with suppress(StorageError):  # the next look tells them again
                 await self._cluster.ask_each("spared", [log.name, spared])
         return end
 
-    async def _fit(self, log: StreamLog, start: Position, end: Position, awaited: Awaited) -> tuple[Position, Spared]:
+    async def _fit(
+        self, log: StreamLog, start: Position, end: Position, awaited: Awaited, node: str
+    ) -> tuple[Position, Spared]:
         """Return where the part of a backlog begins that fits into the room, and its description."""
         runs = await log.runs_between(start, end)
         pieces = {name: look.pieces for name, look in self._looks.items()} | {log.name: [run.bytes for run in runs]}
@@ -93,27 +97,39 @@ class StreamBacklogs:
             start = await log.position_before(runs[lost[log.name] - 1].stop) if kept else end
         if kept:
             next_bytes = log.stored_bytes - sum(pieces[log.name]) + sum(kept) + room_bytes // _LOOKS_PER_ROOM
-            self._looks[log.name] = _Look(kept, awaited.offset, log.settings, time.monotonic() + _REST_S, next_bytes)
+            next_bytes = min(next_bytes, log.settings.firm().retention_bytes or next_bytes)
+            self._looks[log.name] = _Look(
+                kept, awaited.offset, node, log.settings, time.monotonic() + _REST_S, next_bytes
+            )
         records = await log.records_between(start, end)
         return start, Spared(awaited.reader, start.offset, end.offset, records, sum(kept), at_risk == log.name)
 
-    async def _first_awaited(self, search: Search) -> Awaited | None:
-        cluster = self._cluster
+    async def _first_awaited(self, log: str, end: int, before: _Look | None) -> tuple[Awaited, str] | None:
+        """Return the first awaited message below `end`, and its reader's node."""
+        cluster, enough = self._cluster, 0 if before is None else before.awaited + 1
+        if before is not None and before.node:  # if that reader still waits, the other nodes needn't search
+            search = Search(log, end, enough)
+            with suppress(StorageError):
+                is_own = before.node == self._node.node
+                ask = self.answer(search) if is_own else cluster.call(before.node, "awaited", search, _SEARCH_S + 1)
+                if (answer := await ask) and answer[0] < enough:
+                    return Awaited(*answer), before.node
         others = cluster.others()
         try:
-            await cluster.ask_each("hold", [search.log, search.end])
-            answers = await cluster.ask_each("awaited", search, _SEARCH_S + 1)
+            await cluster.ask_each("hold", [log, end])
+            answers = await cluster.ask_each("awaited", Search(log, end, enough), _SEARCH_S + 1)
         except StorageError:
             with suppress(StorageError):
-                await cluster.ask_each("hold", [search.log, 0])
+                await cluster.ask_each("hold", [log, 0])
         else:
-            if cluster.others() == others:  # a membership change moves sessions between nodes
-                return min((Awaited(*answer) for answer in answers if answer), default=None)
-        return _UNKNOWN
+            if cluster.others() == others and len(answers) == 1 + len(others):  # a membership change moves sessions
+                by_node = zip(answers, [self._node.node, *others], strict=True)
+                return min(((Awaited(*answer), node) for answer, node in by_node if answer), default=None)
+        return _UNKNOWN, ""
 
     # The answers of each node.
 
-    async def answer(self, request: list[Any]) -> Awaited | None:
+    async def answer(self, request: Sequence[Any]) -> Awaited | None:
         """Return the first offset that this node's readers wait for, and let their sessions move again."""
         search = Search(*request)
         try:

@@ -3,7 +3,7 @@
 import random
 from dataclasses import replace
 from functools import partial
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -125,3 +125,16 @@ def test_any_node_previews_the_edit_that_ends_a_backlog(nodes):
     assert preview(nodes[1], only_new=False) is None
     assert preview(nodes[1], only_new=True) is None
     assert preview(nodes[1], only_new=True, size_is_built_in=False).from_offset == 0
+    nodes[1].storage.spared = {}  # as at a node that has just joined
+    assert preview(nodes[1], only_new=True) is None
+    assert preview(nodes[1], only_new=True, size_is_built_in=False).from_offset == 0
+
+
+def test_only_the_node_of_a_waiting_reader_is_asked_again(nodes):
+    sleep(nodes[1])
+    command(nodes[0], *COMMANDS)
+    flood(nodes[0])
+    flood(nodes[0])
+    look(nodes)
+    find = nodes[0].storage.find_awaited = Mock(wraps=nodes[0].storage.find_awaited)
+    assert (look(nodes), find.call_count) == (0, 0)

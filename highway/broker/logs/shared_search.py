@@ -19,6 +19,7 @@ from highway.broker.topic_tables import TopicCache, TopicMap
 from highway.errors import OffsetNotFoundError, StorageError
 from highway.foundations.coroutines import answer_to
 from highway.foundations.matching import matches
+from highway.foundations.record_fields import OFFSET, TOPIC
 from highway.storage import FLAG_QOS_MASK, Columns, Log, Record, RecordBatch
 
 from .feed import NO_LIMIT, Feed
@@ -39,16 +40,16 @@ async def batches_at(log: Log, offset: int, topic_filters: frozenset[bytes]) -> 
     return found
 
 
-async def first_match(log: Log, topic_filter: bytes, offsets: range) -> int:
-    """Return the first of these offsets whose message matches a filter, or their end. Raises StorageError."""
+async def first_match(log: Log, topic_filter: bytes, offsets: range, is_wanted: Callable[[Record], bool]) -> int:
+    """Return the first of these offsets with a wanted message that matches a filter, or their end. Raises StorageError."""
     offset, topic_filters = offsets.start, frozenset([topic_filter])
     while offset < offsets.stop and (batches := await batches_at(log, offset, topic_filters)):
         for batch in batches:
             columns = batch.columns()
             matching = {name for name in set(columns.topics) if matches(topic_filter, name)}
-            for at, name in zip(columns.offsets, columns.topics, strict=True):
-                if at >= offset and name in matching:
-                    return min(at, offsets.stop)
+            for record in columns.records() if matching else ():
+                if record[OFFSET] >= offset and record[TOPIC] in matching and is_wanted(record):
+                    return min(record[OFFSET], offsets.stop)
             offset = batch.end_offset
             await let_others_run()
     return offsets.stop

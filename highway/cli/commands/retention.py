@@ -12,7 +12,7 @@ from highway.cli.console.exits import CommandError, Exit
 from highway.cli.console.nouns import Noun
 from highway.cli.console.output import json_option, number, print_objects, remark, size, wants_json
 from highway.cli.console.positions import POSITION
-from highway.cli.console.terminal import say
+from highway.cli.console.terminal import say, say_lines
 from highway.cli.installation.config_search import broker_options
 
 _NOTHING = "nothing to delete"
@@ -48,7 +48,7 @@ def show_plan(data_dir: Path, log: str | None, before: str | None) -> None:
     backlogs = [] if before is not None or wants_json() else _backlogs(data_dir, log)
     print_objects(planned, _row, _NOTHING)
     if backlogs:
-        say("\nkept beyond the default limits, because a reader waits:")
+        say_lines("\nkept beyond the default limits, because a reader waits:")
         print_objects(backlogs, _backlog_row)
     for warning in dict.fromkeys(deletion["warning"] for deletion in planned if "warning" in deletion):
         remark(warning)

@@ -2,6 +2,7 @@
 
 import random
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -11,7 +12,7 @@ from highway.server.health.disk import Disk
 from highway.storage.log import spared
 from highway.storage.settings import DAY_MS, MIB
 from tests.broker.flood_protection.awaited_messages import STOPS, command, sleep, start, wait, wake
-from tests.harness import packets
+from tests.harness import packets, packets5
 
 pytestmark = pytest.mark.slow
 
@@ -78,6 +79,35 @@ def test_a_sleeper_whose_topics_got_nothing_keeps_nothing(tmp_path, limit, stop)
     exceed(harness)
     assert log_start(harness) > len(COMMANDS)
     assert not harness.storage.spared
+
+
+@LIMITS
+@pytest.mark.parametrize("stop", STOPS)
+def test_an_expired_message_keeps_nothing(tmp_path, limit, stop):
+    harness = start(tmp_path, **limit)
+    sleep(harness)
+    harness.connect5("office").send(
+        packets5.publish("door/lock", b"late", qos=1, packet_id=1, message_expiry_interval=60)
+    )
+    getattr(harness, stop)()
+    exceed(harness)
+    assert log_start(harness) > 0
+    assert not harness.storage.spared
+
+
+@pytest.mark.parametrize("is_sent", [False, True])
+def test_only_the_first_round_for_a_forgotten_session_searches_all_sessions(tmp_path, monkeypatch, is_sent):
+    harness = start(tmp_path, **BY_TIME)
+    sleep(harness)
+    door = is_sent and harness.connect("door", clean=False)
+    command(harness, b"1")
+    if door:
+        door.drop()
+    exceed(harness)
+    search = Mock(side_effect=AssertionError)
+    monkeypatch.setattr(WaitingReaders, "first_awaited", search)
+    wait(harness, 200)
+    assert (search.call_count, harness.storage.spared["other"].reader) == (0, "session door")
 
 
 @LIMITS
