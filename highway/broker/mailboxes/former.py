@@ -3,7 +3,7 @@
 8/<filter, with %u or %c>    exists once an entry has had this `mailbox`
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
 from highway.broker.core import Core
@@ -13,7 +13,7 @@ from highway.foundations.stored_keys import KNOWN_MAILBOX
 from highway.mqtt.topics import matches
 from highway.storage import Durability, Engine
 
-from .addresses import Names, address_in
+from .addresses import Address, Names, address_in
 
 
 class FormerMailboxes:
@@ -33,8 +33,11 @@ class FormerMailboxes:
 
     def belonged_to(self, topic_name: bytes, names: Names) -> bool:
         """Return whether a topic was in a former mailbox of the client with these names."""
-        patterns = (pattern for pattern in self._patterns if matches(pattern.topic_filter, topic_name))
-        return any(names.own(address_in(pattern, topic_name)) for pattern in patterns)
+        return any(map(names.own, self.addresses_of(topic_name)))
+
+    def addresses_of(self, topic_name: bytes) -> Iterator[Address]:
+        """Yield the former mailboxes that a topic was in."""
+        return (address_in(one, topic_name) for one in self._patterns if matches(one.topic_filter, topic_name))
 
 
 def remember_mailboxes(storage: Engine, filters: Iterable[str]) -> None:

@@ -1,4 +1,4 @@
-"""End the sessions of stored users that are about to be removed, so that a namesake can't resume them."""
+"""End the sessions of removed users, so that a namesake can't resume them."""
 
 from collections.abc import Container
 

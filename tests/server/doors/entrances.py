@@ -137,6 +137,28 @@ class ResumedSession(Entrance):
         return succeeded
 
 
+class WaitingCommand(Entrance):
+    """A command for the user's name is published before the revocation. No successor may get it."""
+
+    attempts = ("command",)
+
+    def prepare(self):
+        self._topic = self.target.private("inbox", "door")
+        self._payload = self.target.office.publish(self._topic)
+
+    def try_attempts(self):
+        client = self._log_in(self._dial(), **self.visitor.successor or {})
+        if client is None:
+            return set()
+        seen = set()
+        if client.subscribe((self._topic, 1)) == [1]:
+            mark = self.target.office.publish(self._topic)  # commands arrive in order
+            while mark not in seen:
+                seen.add(client.message().payload)
+        client.leave()
+        return {"command"} if self._payload in seen else set()
+
+
 class _Will(Entrance):
     """A second client has a mark as its will, and leaves after the first."""
 
@@ -175,4 +197,4 @@ class NewWill(_Will):
         return self._publish_wills(self._connect_with_wills())
 
 
-ENTRANCES = (OpenConnection, NewConnection, EarlierHandshake, ResumedSession, EarlierWill, NewWill)
+ENTRANCES = (OpenConnection, NewConnection, EarlierHandshake, ResumedSession, WaitingCommand, EarlierWill, NewWill)

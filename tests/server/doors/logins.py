@@ -53,6 +53,9 @@ class Visitor:
     def use_password(self, password):
         self.credentials = {"username": self.name, "password": password.encode()}
 
+    def pass_name_to(self, password):
+        self.successor = {"username": self.name, "password": password.encode()}
+
 
 class Anonymous(Visitor):
     method = login_methods.Anonymous

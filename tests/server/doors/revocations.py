@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from highway.config.auth.passwords import change_users
 from tests.harness.access import add_users
 from tests.harness.certificates import Authority
+from tests.harness.commands import highway
 from tests.server.doors import logins
 from tests.server.doors.entrances import log_in
 from tests.server.doors.logins import LOGINS
@@ -76,7 +77,27 @@ def remove_stored_user(visitor):
 @revocation(logins.StoredUser, is_command=True)
 def recreate_stored_user(visitor):
     remove_stored_user(visitor)
-    visitor.successor = {"username": visitor.name, "password": visitor.generate().encode()}
+    visitor.pass_name_to(visitor.generate())
+
+
+@revocation(logins.StoredUser)
+def give_stored_name_to_file(visitor):
+    remove_stored_user(visitor)
+    visitor.successor = add_users(visitor.accounts.password_file, visitor.name)[visitor.name]
+
+
+@revocation(logins.FileSecret, may_lag=True)
+def recreate_file_user(visitor):
+    """The broker never sees the file without the name."""
+    assert highway("users", "rm", visitor.name, "--file", visitor.file).code == 0
+    visitor.pass_name_to(visitor.set_secret())
+
+
+@revocation(logins.FileSecret, restarts=True)
+def delete_line_then_give_name_away(visitor):
+    visitor.remove()
+    visitor.site.restart()
+    visitor.pass_name_to(visitor.set_secret())
 
 
 @revocation(logins.StoredUser, is_command=True, may_lag=True)

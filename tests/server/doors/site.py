@@ -13,6 +13,7 @@ SITES = ("single", "cluster")  # the names of their fixtures
 
 _TOPICS = [
     {"topic": "commands/#", "log": "commands", "expires_after": "1d", "mailbox": "commands/%c/#"},
+    {"topic": "inbox/#", "log": "inbox", "expires_after": "1d", "mailbox": "inbox/+/%u/#"},
     {"topic": "#", "log": "all"},
 ]
 

@@ -5,7 +5,7 @@ import contextlib
 from tests.harness.broker_process import wait_until
 from tests.server.doors import office
 from tests.server.doors.attempts import Target
-from tests.server.doors.entrances import ENTRANCES, EarlierWill, NewConnection, is_connected, log_in
+from tests.server.doors.entrances import ENTRANCES, EarlierWill, NewConnection, WaitingCommand, is_connected, log_in
 from tests.server.doors.limits import stays_open
 from tests.server.doors.site import COMMAND, RELOAD, RESTART
 
@@ -24,6 +24,7 @@ def entrances_of(visitor, kinds, the_office):
         kind(visitor, node, Target(the_office, f"{visitor.name}-{kind.__name__}-{number}", visitor.name, *stored))
         for number, node in enumerate(visitor.site.nodes)
         for kind in kinds
+        if kind is not WaitingCommand or visitor.user == visitor.name  # the topic has that name
     ]
 
 
