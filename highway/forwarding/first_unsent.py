@@ -1,4 +1,4 @@
-"""Find the oldest message that a bridge or sink has yet to send from a log, so that retention can wait for it.
+"""Find the oldest message that a bridge or sink has yet to send from a log, so that retention and edits wait for it.
 
 A position alone would keep a busy log for a paused sink whose own topics got nothing. Owner: the event loop.
 """
@@ -31,6 +31,16 @@ async def first_unsent(positions: Positions, feed: Feed, end: int, is_too_old: C
     for reader in list(track.ranges):
         end = await _first_of(reader, end, lambda record: sends(record[TOPIC]) and not is_too_old(record))
     return end
+
+
+async def unsent_count(positions: Positions) -> int:
+    """Return `Positions.unsent`, but 0 if only other topics have messages after the positions. Raises StorageError."""
+    await positions.look_for_logs()
+    for feed, track in list(positions.logs.items()):
+        end, readable_end = feed.log.log_end_offset, feed.log.high_watermark  # what can't be read yet counts
+        if track.refusals.dead_letters or await first_unsent(positions, feed, readable_end) < end:
+            return positions.unsent
+    return 0
 
 
 async def _first_of(reader: RangeReader, end: int, is_wanted: Callable[[Record], bool]) -> int:

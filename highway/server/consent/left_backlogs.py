@@ -2,7 +2,8 @@
 
 Their positions don't show that, because those of bridges and sinks stay stored for ever.
 
-    6/l NUL <name>    JSON: `Left`
+    6/l NUL <name>    JSON: `Left`, without its `target`
+    6/t NUL <name>    the `target`, which the previous release would refuse in that list
 """
 
 import json
@@ -13,6 +14,7 @@ from highway.broker.core import Core
 from highway.foundations.stored_keys import FORMER_READER
 
 _PREFIX = FORMER_READER + b"l\0"
+_TARGET = FORMER_READER + b"t\0"
 
 
 class Left(NamedTuple):
@@ -23,19 +25,27 @@ class Left(NamedTuple):
     followers: Sequence[str] = ()  # the successors that have had all its topics ever since they were added
     is_ordered: bool = False  # whether a group had the key `ordered`
     max_deliveries: int | None = None  # a group's
+    target: str = ""  # a sink's fingerprint, if it is known
 
 
 def left_backlogs(core: Core) -> dict[str, Left]:
     """Return the marked names. A group has its full name."""
-    stored = sorted(core.storage.meta.items(_PREFIX))
-    return {key.removeprefix(_PREFIX).decode(): Left(*json.loads(value)) for key, value in stored}
+    meta = core.storage.meta
+    marks = {key.removeprefix(_PREFIX): Left(*json.loads(value)) for key, value in sorted(meta.items(_PREFIX))}
+    return {
+        name.decode(): one._replace(target=(meta.get(_TARGET + name) or b"").decode()) for name, one in marks.items()
+    }
 
 
 def mark_left(core: Core, name: str, left: Left) -> None:
     """Record that a removed name waits for the operator."""
-    core.store([(_PREFIX + name.encode(), json.dumps(left).encode())])
+    *mark, target = left
+    core.store(
+        [(_PREFIX + name.encode(), json.dumps(mark).encode()), (_TARGET + name.encode(), target.encode() or None)]
+    )
 
 
 def unmark_left(core: Core, names: Iterable[str]) -> None:
     """Delete the marks of those names that have one."""
-    core.store([(_PREFIX + name.encode(), None) for name in left_backlogs(core).keys() & names])
+    marked = left_backlogs(core).keys() & names
+    core.store([(prefix + name.encode(), None) for name in marked for prefix in (_PREFIX, _TARGET)])

@@ -10,6 +10,7 @@ from tests.harness.broker_process import wait_until
 from tests.harness.fault_proxy import FaultProxy
 from tests.harness.http import ask
 from tests.server.consent.renaming import (
+    COLUMNS,
     WAYS,
     advised,
     apply_quietly,
@@ -27,6 +28,7 @@ from tests.server.consent.renaming import (
     refusal,
     resume,
     sent,
+    sink,
     status_when,
     to_web,
 )
@@ -149,6 +151,44 @@ def test_a_new_name_with_another_target_is_no_rename(new_site, web, way):
     apply_quietly(site, way, sinks={"new": to_web(web) | {"http": {"url": f"{web.url}/other"}}})
     sent(site, "new")
     assert in_web(web) == [0, 0]
+
+
+@pytest.mark.parametrize("added", ["at once", "later"])
+def test_a_sink_for_another_target_runs_while_a_removed_one_waits(new_site, web, added):
+    site = new_site(sinks={"old": to_web(web)})
+    leave_backlog(site)
+    other = {"new": sink(http={"url": f"{web.url}/other"}, columns=COLUMNS)}
+    text = objection(site, "start", sinks=other if added == "at once" else {}) + site.reload(sinks=other)
+    assert "doesn't start" not in text
+    sent(site, "new")
+    assert in_web(web) == [0, 1, 0, 1, 2, 3]
+    assert "no longer has sink old" in "".join(problems(site))
+
+
+def test_a_message_in_flight_needs_no_flag_for_a_sink_that_fills_another_target(new_site, web):
+    site = new_site(sinks={"old": to_web(web)})
+    sent(site, "old")
+    with message_in_flight(site, web):
+        apply_quietly(site, "reload", sinks={"new": sink(http={"url": f"{web.url}/other"})})
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("new_names", [[], ["new"]])
+def test_other_topics_of_its_log_are_no_backlog_and_no_repeat(new_site, web, way, new_names):
+    section = to_web(web, topics=["plant/door"])
+    site = new_site(sinks={"old": section})
+    pause(site, "old")
+    publish(site, 0, 1)
+    apply_quietly(site, way, sinks=dict.fromkeys(new_names, section))
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_one_message_behind_other_topics_is_a_backlog(new_site, web, way):
+    site = new_site(sinks={"old": to_web(web, topics=["plant/door"])})
+    pause(site, "old")
+    publish(site, *range(3000))
+    publish(site, 0, topic="plant/door")
+    assert "--allow-trim" in objection(site, way, sinks={})
 
 
 def test_a_sink_that_fails_or_has_dead_letters_does_not_keep_up(new_site, web):

@@ -111,6 +111,7 @@ class Audit:
         found = []
         groups = {reader.full_name for reader in layout.readers.values() if reader.kind == "group"}
         forwarders = {reader.name for reader in layout.readers.values() if reader.kind != "group"}
+        forwarders |= {layout.idle_sink} - {None}
         for node in self._site.nodes:
             effective = node.get("config")["effective"]
             entries = {entry["log"]: entry for entry in effective["topics"]}

@@ -3,7 +3,15 @@
 import itertools
 from copy import deepcopy
 
-from tests.server.edits.ledger.layout import EDITED_LEVELS, JOB_FILTERS, LOW_MAX_BYTES, LOW_SIZE, MAILBOX, PLANT_FILTERS
+from tests.server.edits.ledger.layout import (
+    EDITED_LEVELS,
+    JOB_FILTERS,
+    LOW_MAX_BYTES,
+    LOW_SIZE,
+    MAILBOX,
+    PLANT_FILTERS,
+    SINK_KINDS,
+)
 
 
 class Editor:
@@ -13,6 +21,7 @@ class Editor:
         self._is_cluster = is_cluster
         self._has_bulk = has_bulk  # whether the logs exceed the lowest `storage.max_bytes`
         self._numbers = itertools.count(2)
+        self._unused_kinds = [kind for kind in ("http", "influxdb") if kind not in first.readers]
 
     def edit(self, layout):
         """Make up to three edits, and return their descriptions."""
@@ -118,6 +127,20 @@ class Editor:
         role = self._role(layout.readers, is_group=self._rng.random() < 0.4)
         return role and f"remove {layout.readers.pop(role).full_name}"
 
+    def replace_sink(self, layout):
+        """Remove a sink, and add one with the same topics for a target that the site has never had."""
+        old = next((role for role in self._before.readers if role in SINK_KINDS and role in layout.readers), None)
+        if old is None or not self._unused_kinds:
+            return None
+        kind, removed = self._unused_kinds.pop(), layout.readers.pop(old)
+        layout.readers[kind] = removed._replace(kind=kind, name=f"{kind}{next(self._numbers)}")
+        return f"replace {removed.name} by {layout.readers[kind].name}"
+
+    def remove_or_rename_idle_sink(self, layout):
+        is_removed = layout.idle_sink and self._rng.random() < 0.6
+        layout.idle_sink = None if is_removed else f"idle{next(self._numbers)}"
+        return f"the idle sink becomes {layout.idle_sink}"
+
     def add_reader_again(self, layout):
         role = next((role for role in self._first.readers if role not in layout.readers), None)
         if role is None:
@@ -152,6 +175,8 @@ EDITS = {
     Editor.rename_group: 2,
     Editor.widen_or_narrow_group: 3,
     Editor.remove_reader: 3,
+    Editor.replace_sink: 8,
+    Editor.remove_or_rename_idle_sink: 8,
     Editor.add_reader_again: 6,
     Editor.remove_or_add_mailbox: 3,
     Editor.return_to_first: 2,

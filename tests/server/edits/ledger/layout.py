@@ -48,6 +48,7 @@ class Layout:
     readers: dict  # by role
     max_bytes: int | None = None
     limits: dict = field(default_factory=dict)  # the section `limits`
+    idle_sink: str | None = "idle1"  # its name; it is paused, and its topic gets no message, unlike the rest of its log
 
     @classmethod
     def first(cls, sink_kinds, groups):
@@ -93,4 +94,6 @@ class Layout:
                 config["bridges"][name] = {"addresses": [targets.mqtt_address], "topics": [{"from": topic_filter}]}
             else:
                 config["sinks"][name] = {"topics": [topic_filter], kind: targets.section_of(kind)}
+        if self.idle_sink:
+            config["sinks"][self.idle_sink] = {"topics": ["meter/idle"], "http": targets.section_of("http")}
         return config

@@ -1,5 +1,6 @@
 """One edit from start to end: apply it without consent, live with the hold, then complete it or take it back."""
 
+import re
 from copy import deepcopy
 
 from tests.server.edits.ledger.advice import ALLOW_TRIM, Advice, advice_in_status, reload_words
@@ -115,7 +116,27 @@ class Round:
             self._audit.check_held(self._file)
         self._audit.check_stored()
         self._check_told(advice)
+        self._check_needed(advice)
         return advice
+
+    def _check_needed(self, advice):
+        for one in advice:
+            # Another node can't know what the node that runs the sink still has to send.
+            text = (
+                re.sub(r"which also accepts the losses of [^)|]*", "", one.text) if self._site.is_cluster else one.text
+            )
+            expect(not re.search(r"\bidle\d", text), "needless: an advice names the idle sink", one.text)
+        if not self._is_refused:
+            new = {
+                one.name
+                for role, one in self._file.readers.items()
+                if one.noun == "sink" and role not in self._run.used_roles
+            }
+
+            def held():
+                return new - {one["bridge"] for one in self._site.first.get("bridges")}
+
+            self._site.wait_until_gone(held, "needless: a sink for a new target doesn't run", step_s=0)
 
     def _check_told(self, advice):
         for names in self._stakes():

@@ -9,6 +9,7 @@
     advice    That command works as it is printed.
     effect    Afterwards the edit is in force, its limits delete, and no problem is left.
     hold      A hold blocks no harmless edit, and taking an edit back needs no consent.
+    needless  No advice names a sink that has nothing to lose or repeat, and no sink waits for one with another target.
     unnamed   A log without an entry keeps its last limits.
     starts    After any edit and a kill, the broker starts by itself and accepts messages.
 
@@ -71,11 +72,14 @@ class Run(ExitStack):
         self._has_bulk = not is_cluster and rng.random() < 0.25
         self.editor = Editor(rng, self.layout, is_cluster=is_cluster, has_bulk=self._has_bulk)
         self.used_names = set()  # of all readers that have run
+        self.used_roles = set()  # likewise; each has a target of its own
 
     def play(self):
         self.prepare()
         for _ in range(self.rng.choice((1, 2) if self.site.is_cluster else (2, 2, 3))):
             self._pause_unpacking()
+            if self.layout.idle_sink:  # its position then stays behind
+                self.site.must(self.site.first, "sink", "pause", self.layout.idle_sink)
             self.fill(has_mailbox=self.layout.has_mailbox)
             if self.layout.readers and self.rng.random() < 0.3:
                 self.audit.check_stored()  # this also notes the broker's time of each message
@@ -101,6 +105,7 @@ class Run(ExitStack):
             self.book.limits[log].pop("history", None)  # a history without an entry doesn't expire
         self.book.max_bytes = layout.max_bytes
         self.used_names |= {reader.full_name for reader in layout.readers.values()}
+        self.used_roles |= layout.readers.keys()
 
     def _readers(self, *, are_groups):
         return {role: one for role, one in self.layout.readers.items() if (one.kind == "group") == are_groups}
@@ -159,7 +164,7 @@ class Run(ExitStack):
         def unfinished():
             states = site.first.get("bridges")
             busy = [one for one in states if one["lag_records"] or one["set_aside"] != (one["bridge"] in refusing)]
-            return busy or len(states) < len(forwarders) or self.targets.unfinished_files()
+            return busy or len(states) <= len(forwarders) or self.targets.unfinished_files()
 
         site.skip(2 * _HOUR_S)  # the period of a Parquet sink
         site.wait_until_gone(unfinished, "the first messages aren't forwarded", step_s=1)
