@@ -111,7 +111,7 @@ class Run(ExitStack):
         return {role: one for role, one in self.layout.readers.items() if (one.kind == "group") == are_groups}
 
     def prepare(self):
-        """Give the site a past: readings and copies without their messages, finished messages, and dead letters."""
+        """Give the site a past: readings without their messages, overdue jobs, finished messages, and dead letters."""
         site, readers = self.site, self.layout.readers.items()
         site.trace.append(f"{len(site.nodes)} node(s) with {', '.join(one.full_name for _, one in readers)}")
         site.write(self.layout.config(self.targets))
@@ -119,12 +119,12 @@ class Run(ExitStack):
             node.start_with()
         self.complete(self.layout)
         self.traffic.begin_sessions()
-        has_job_copies = not site.is_cluster and self.rng.random() < 0.3
-        self._outlive_messages(["meter", "jobs"] if has_job_copies else ["meter"])
+        has_old_jobs = not site.is_cluster and self.rng.random() < 0.3
+        self._outlive_messages(["meter", "jobs"] if has_old_jobs else ["meter"])
         finished = self.traffic.fill(["plant"], 4, 100, readers, has_poison=True)
         self._finish_forwarding(finished)
         finished = self.traffic.fill(["jobs"], 3, 100, readers)
-        for role, group in {} if has_job_copies else self._readers(are_groups=True).items():
+        for role, group in {} if has_old_jobs else self._readers(are_groups=True).items():
             self.traffic.work(role, group)
             self.book.bar(role, self.book.matching(group.topic_filter, finished), "it has finished")
         self.targets.switch(DOWN)
@@ -141,17 +141,16 @@ class Run(ExitStack):
 
     def _outlive_messages(self, levels):
         site, book = self.site, self.book
-        site.trace.append(f"the oldest messages of {' and '.join(levels)} are deleted")
+        site.trace.append(f"the oldest messages of {' and '.join(levels)} outlive the built-in retention")
         numbers = set(self.traffic.fill(levels, 9, 8000, self.layout.readers.items()))
+        self.traffic.wake_session()  # the built-in retention keeps what a reader waits for, such as the jobs
         if site.is_cluster:
-            self.traffic.wake_session()
             site.must(site.first, "retention", "trim", "meter1", "--before", "latest", "--apply")
             book.stored -= numbers
             return
         self.audit.wait_for_retention()
         site.skip(8 * DAY_S)
-        logs = [f"{level}1" for level in levels]
-        site.wait_until_gone(lambda: self.audit.stored_in(logs), "effect: the built-in retention deletes nothing")
+        site.wait_until_gone(lambda: self.audit.stored_in(["meter1"]), "effect: the built-in retention deletes nothing")
         site.wait_until_gone(lambda: self.site.first.get("logs/meter1")["history_bytes"] < 1000, "no history")
         site.skip(40 * DAY_S)
         self.audit.wait_for_retention()
