@@ -4,6 +4,7 @@ import asyncio
 import io
 import json
 import logging
+import re
 import socket
 import sys
 from types import SimpleNamespace
@@ -100,6 +101,28 @@ def test_splunk_on_call_opens_an_incident_unless_the_url_says_otherwise(monkeypa
     assert types == [expected]
 
 
+ON_CALL = ["firehydrant://key", "ilert://key", "incidentio://token/source", "squadcast://key"]
+
+
+@pytest.mark.parametrize("url", ON_CALL)
+@pytest.mark.parametrize(("query", "is_merged"), [("", False), ("?action=map", True)])
+def test_an_on_call_service_opens_an_alert_for_each_notification(monkeypatch, url, query, is_merged):
+    import requests
+
+    bodies = []
+
+    def post(_, data, **__):
+        bodies.append(data)
+        return SimpleNamespace(status_code=200, content=b"{}")
+
+    monkeypatch.setattr(requests, "post", post)
+    service = Service(1, url + query, 10_000)
+    for _ in range(2):
+        assert asyncio.run(service.send(["cold/1 is warm"])) == ""
+    first, second = ({*re.findall(r"[0-9a-f-]{32,}", str(body))} for body in bodies)
+    assert bool(first & second) is is_merged
+
+
 def test_no_further_service_maps_types_to_actions():
     import apprise
 
@@ -180,6 +203,17 @@ def test_a_redirect_that_keeps_the_text_is_followed(web, new_home, url, status):
     web.answer = lambda _: (status, {"Location": new_home.url})
     assert send(url.format(web.address), "warm") == ""
     assert [json.loads(request.body)["message"] for request in new_home.taken] == ["warm"]
+
+
+@pytest.mark.parametrize("status", [302, 303])
+def test_a_redirect_to_a_result_page_is_a_delivery_if_the_url_says_so(web, new_home, status):
+    web.answer = lambda _: (status, {"Location": f"{new_home.url}/result"})
+    with pytest.raises(TargetError, match="add `redirect=yes`"):
+        send(f"json://{web.address}/exec", "warm")
+    with pytest.raises(TargetError):
+        send(f"json://{web.address}/exec?redirect=no", "warm")
+    assert send(f"json://{web.address}/exec?redirect=yes", "warm") == ""
+    assert (len(web.requests), [request.path for request in new_home.requests]) == (3, ["/result"])
 
 
 def test_a_text_in_the_query_follows_only_a_redirect_that_keeps_it(web, new_home):
