@@ -27,6 +27,7 @@ def _mosquitto_users(directory):
     if shutil.which("mosquitto_passwd") is None:
         pytest.skip("mosquitto is not installed")
     passwords, rules = directory / "passwords", directory / "rules"
+    passwords.unlink(missing_ok=True)  # after a restart; in mosquitto 2.1.4, -c refuses an existing file
     subprocess.run(["mosquitto_passwd", "-c", "-b", passwords, USER, PASSWORD], check=True)
     rules.write_text(f"topic readwrite #\nuser {USER}\ntopic deny +/denied/#\ntopic readwrite #\n")
     return f"user root\npassword_file {passwords}\nacl_file {rules}"  # only root can read the test's files
