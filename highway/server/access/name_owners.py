@@ -3,7 +3,7 @@
 A name that was removed, and returns with another password hash or as a stored user, has a new owner. A line that returns
 unchanged keeps its messages, and so does a new password of a name that has never left.
 
-    9/<first two digits of a name's digest>    JSON: an `_Owner` for each such digest
+    0/<first two digits of a name's digest>    JSON: an `_Owner` for each such digest
 
 The record is part of the stored state, so it covers edits of a stopped broker, and the first node of a cluster that
 sees a new owner acts for all nodes. A removed name stays in the record, because commands for it may arrive at any time.

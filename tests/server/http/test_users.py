@@ -79,14 +79,14 @@ def test_a_removal_ends_the_connection_and_frees_the_client_id_although_a_plugin
     assert not site.client("id", clean=False, **person).session_present
 
 
-def test_a_user_that_moves_from_the_file_to_the_stored_users_keeps_its_session(site):
+def test_a_stored_user_does_not_resume_the_session_of_a_name_that_has_left_the_file(site):
     before = add_users(site.directory / "passwd", "mover")["mover"]
     site.reload()
     site.client("mover", clean=False, **before).close()
     change_users(site.directory / "passwd", {"mover": None})
     site.reload()
     with site.client("mover", clean=False, **login(ask_users(site, "POST users", name="mover"))) as device:
-        assert device.session_present
+        assert not device.session_present
 
 
 def test_the_old_secret_works_until_the_new_one_is_used(site):
