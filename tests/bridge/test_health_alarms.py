@@ -15,13 +15,13 @@ import yaml
 from highway import Broker
 from highway.errors import StorageError
 from highway.server.health.kinds import ProblemKind
-from highway.storage.journal.journal import Journal
 from tests.harness import packets
 from tests.harness.broker_process import SMALL_FILES, wait_until
 from tests.harness.commands import highway
 from tests.harness.fake_broker import FakeBroker
 from tests.harness.guides import ROOT, blocks
 from tests.harness.http import request
+from tests.harness.journal_writes import before_journal_writes
 from tests.harness.machine import needs_root
 from tests.harness.raw_client import RawClient
 from tests.importing.installation import Installation, needs_broker
@@ -130,17 +130,21 @@ def test_the_centre_of_the_guide_notifies_of_a_full_disk_and_of_its_repair(small
     assert re.findall(r"\n(\w+) +site7/\$SYS/health +read-only +- ", alarms_at(centre)) == ["ended"]
 
 
-def test_a_gateway_reports_a_failed_disk_before_it_stops(sites, monkeypatch):
-    def write(journal, *arguments):
-        if has_failed and journal not in healthy:
+@pytest.fixture
+def until_the_end():
+    with ExitStack() as stack:
+        yield stack
+
+
+def test_a_gateway_reports_a_failed_disk_before_it_stops(sites, until_the_end):
+    def write(directory):
+        if has_failed and directory not in healthy:
             raise OSError(errno.EIO, os.strerror(errno.EIO))
         if is_alone:
-            healthy.add(journal)
-        return real_write(journal, *arguments)
+            healthy.add(directory)
 
-    real_write = Journal._write
     healthy, is_alone, has_failed = set(), True, False
-    monkeypatch.setattr(Journal, "_write", write)
+    until_the_end.enter_context(before_journal_writes(write))
     centre = sites.centre()
     wait_until(lambda: healthy)
     is_alone = False

@@ -222,6 +222,7 @@ def test_the_lag_omits_the_other_owners_readings(site, topic_filter, count):
     assert lag_of(site, "anna") == 1
 
 
+@pytest.mark.interpreted("counts the calls of a compiled function")
 def test_the_lag_of_a_dealer_compares_each_subscription_with_few_rules(site, monkeypatch):
     devices = [f"{number:02}" for number in range(50)]
     site.change("ben", add=devices)

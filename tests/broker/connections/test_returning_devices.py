@@ -66,7 +66,8 @@ class SlowDisk:
         send_commands(harness, missed, retain=retain)
         harness.restart()
         self._reads = []
-        harness.broker.core.reads.load = lambda *read: self._reads.append(read)
+        for log in harness.storage.logs.values():
+            log.load = lambda *read, log=log: self._reads.append((log, read))
 
     def wake(self, *sent):
         sensor = self.harness.connect("sensor", clean=False)
@@ -75,10 +76,10 @@ class SlowDisk:
         return sensor
 
     def finish(self):
-        reads = self.harness.broker.core.reads
-        del reads.load
-        for read in self._reads:
-            reads.load(*read)
+        for log in self.harness.storage.logs.values():
+            del log.load
+        for log, read in self._reads:
+            log.load(*read)
         self.harness.settle()
 
 

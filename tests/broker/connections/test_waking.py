@@ -95,6 +95,7 @@ def test_deliveries_keep_up_with_a_storm_of_logins():
     def deliver(sensor):
         clock.advance(TURN_S / 2)
         served.append(sensor)
+        return False
 
     deliveries = Deliveries(scheduler, clock, deliver, MAX_TURNS)
     for number in range(600):

@@ -253,6 +253,7 @@ def test_every_key_that_looks_at_messages_has_an_example_that_holds_for_every_wa
                 check(harness, entry, example, way, since)
 
 
+@pytest.mark.interpreted("extends a compiled class")
 def test_a_bundle_that_takes_the_checked_way_is_stored_once_and_shown_only_after_its_sync(harness):
     harness.broker.reconfigure(replace(harness.settings, entries=(EntryOfTomorrow(b"a/#", "a", skips=b"x"),)))
     site, reader = Site(harness), harness.connect("reader").send(packets.subscribe(1, (TOPIC, 0)))

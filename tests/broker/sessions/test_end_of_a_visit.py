@@ -4,7 +4,6 @@ import pytest
 
 from highway.broker.operations import administration
 from highway.storage import BALANCED
-from highway.storage.journal.journal import Journal
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets, packets5
 
@@ -26,12 +25,12 @@ def left_ms(harness):
     return administration.session_detail(harness.broker.sessions["door"])["since_ms"]
 
 
-def test_a_wake_without_messages_needs_two_writes(harness, monkeypatch):
-    writes, write = [], Journal._write
-    monkeypatch.setattr(Journal, "_write", lambda journal, items: (writes.append(items), write(journal, items)))
+def test_a_wake_without_messages_needs_two_writes(harness):
+    journal = harness.storage._journal
+    before = journal._frame_sequence
     door = harness.connect("door", clean=False).send(packets.subscribe(1, ("door/cmd", 1)))
     door.send(packets.publish("door/state", b"shut", qos=1, packet_id=1)).send(packets.DISCONNECT)
-    assert len(writes) == 2  # before the CONNACK, and before the PUBACK
+    assert journal._frame_sequence - before == 2  # before the CONNACK, and before the PUBACK
 
 
 def test_the_end_of_such_a_wake_is_written_within_100_ms(harness):

@@ -17,9 +17,10 @@ from tests.harness import packets
 from tests.harness.broker_process import free_port, wait_until
 from tests.harness.depth import seeds
 from tests.harness.http import request
+from tests.harness.journal_writes import failing_journals
 from tests.harness.raw_client import RawClient
 from tests.harness.timing import PATIENCE_S
-from tests.server.health.notifications import Looks, Phone, failing_with, notify, told
+from tests.server.health.notifications import Looks, Phone, notify, told
 from tests.sinks.mail_server import IGNORE_PGPY
 from tests.sinks.servers import WebServer
 
@@ -160,8 +161,7 @@ def publish(broker):
 def test_a_full_disk_is_urgent_and_so_is_its_end(tmp_path, web, monkeypatch):
     monkeypatch.setattr("highway.storage.maintenance.full_disk._PROBE_S", 0.05)
     with Broker({"sinks": {"night": notify(tmp_path, web, "night", only="urgent")}}) as broker:
-        with monkeypatch.context() as disk:
-            disk.setattr("highway.storage.journal.journal.Journal._write", failing_with(errno.ENOSPC))
+        with failing_journals(errno.ENOSPC):
             publish(broker)
             wait_until(lambda: told(web, "night"))
         wait_until(lambda: len(told(web, "night")) == 2)
@@ -176,8 +176,7 @@ def test_an_error_in_the_wait_for_disk_space_does_not_leave_the_broker_read_only
     monkeypatch.setattr("highway.storage.maintenance.full_disk._PROBE_S", 0.05)
     monkeypatch.setattr("highway.tasks.FIRST_PAUSE_S", 0.05)
     with Broker({"sinks": {"night": notify(tmp_path, web, "night", only="urgent")}}) as broker:
-        with monkeypatch.context() as disk:
-            disk.setattr("highway.storage.journal.journal.Journal._write", failing_with(errno.ENOSPC))
+        with failing_journals(errno.ENOSPC), monkeypatch.context() as disk:
             disk.setattr("highway.storage.maintenance.full_disk.SpaceGuard._try", None)
             publish(broker)
             wait_until(lambda: len(task_failures) > 1)
@@ -190,8 +189,7 @@ def test_a_broker_whose_disk_fails_says_so_before_it_stops(tmp_path, web, monkey
     monkeypatch.setattr("highway.server.health.watch.LOOK_S", 3600)
     monkeypatch.setattr("highway.sinks.notify.urls.LAST_ATTEMPT_S", PATIENCE_S)  # it may have to load Apprise
     broker = Broker({"sinks": {"night": notify(tmp_path, web, "night", only="urgent")}}).__enter__()
-    with RawClient.connected(broker.port, "sensor") as sensor:
-        monkeypatch.setattr("highway.storage.journal.journal.Journal._write", failing_with(errno.EIO))
+    with RawClient.connected(broker.port, "sensor") as sensor, failing_journals(errno.EIO):
         with suppress(ConnectionError):  # a write of its own may stop the broker first
             sensor.send(packets.publish("cold/box", b"-20"))
         wait_until(broker._run.ended.done)

@@ -3,16 +3,15 @@
 import errno
 import json
 import sys
-from unittest.mock import Mock
 
 import pytest
 
 from highway.foundations.stored_keys import FORWARDING_POSITION
 from highway.storage.checking.directory_view import look_at
-from highway.storage.journal.journal import Journal
 from tests.harness.broker_process import wait_until
 from tests.harness.commands import highway
 from tests.harness.http import request
+from tests.harness.journal_writes import failing_journals
 from tests.jetstream.cluster import Cluster
 from tests.jetstream.load import with_long_lease
 from tests.server.health.running_site import Site
@@ -30,7 +29,7 @@ def test_the_last_command_on_a_full_disk_is_stored_when_there_is_space(tmp_path,
         site.start(storage={})
         opposite = "resume" if verbs[0] == "pause" else "pause"
         assert highway("sink", opposite, "mail", "--data-dir", site.data) == (0, b"", "")
-        with site.patched(Journal, "_write", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device"))):
+        with failing_journals(errno.ENOSPC):
             for verb in verbs:
                 ran = highway("sink", verb, "mail", "--data-dir", site.data)
                 assert (ran.code, ran.out) == (0, b"")
