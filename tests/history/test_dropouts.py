@@ -10,6 +10,7 @@ import pytest
 
 from highway.history.search import RunSearch
 from highway.readings import dropouts
+from highway.readings.counter_readings import FAR, NEAR
 from highway.readings.counters import Consumption
 from highway.readings.dropouts import Drops
 from highway.readings.reducers import Steps
@@ -253,3 +254,15 @@ def test_a_dropout_between_two_pieces_of_work_is_found(row):
     counter.add(range(3000), array("q", (0 if one == row else 24_000 + one for one in range(3000))))
     list(counter.compute())
     assert [value for value, _ in counter.points()] == [2999]
+
+
+@pytest.mark.parametrize("reach", [NEAR, FAR], ids=["near", "far"])
+@pytest.mark.parametrize("order", [1, -1], ids=["late readings last", "late readings first"])
+def test_late_dropouts_before_the_range_keep_the_return_between_them(reach, order):
+    counter = Consumption(Steps(None), Period(10, 12), reach)
+    runs = [([0, 1, 3, 5], [8999, 9000, 9000, 9000]), ([2, 4], [0, 4500])]
+    for times, values in runs[::order]:
+        counter.earlier.add(times, values)
+    counter.add([10, 11], [0, 9000])
+    list(counter.compute())
+    assert ([value for value, _ in counter.points()], counter.resets) == ([0], 0)
