@@ -5,7 +5,8 @@ reader sends 0 after a reboot. Returning to the old value is not enough evidence
 counter must also have reached that value in a small step, which shows that it can't refill in one step.
 If no step is known before the first drops, what follows them decides.
 
-A counter's very first reading may be the 0 of a boot too, with no earlier value to return to; see `Drops.find_boot`.
+A counter's opening zeros may be a boot's too, but no earlier value proves it. So a sudden jump from them counts, and is
+reported as a reset.
 """
 
 from collections.abc import Generator, Iterator, Sequence
@@ -17,7 +18,7 @@ from typing import NamedTuple
 _DROP_SHARE = 0.9
 _SMALL_STEP_SHARE = 0.01
 _ASSUMED_STEP = 1  # stands for the step of a counter whose pace is unknown
-_SUDDEN = 10  # a jump is sudden if it is this many times as large and as fast as the next change
+_SUDDEN = 10  # a jump is sudden if it is this many times as large as the next change
 _ROWS_AT_ONCE = 2000  # about 0.1 ms of work
 
 
@@ -28,20 +29,13 @@ class _Dip(NamedTuple):
     is_dropout: bool
 
 
-class Boot(NamedTuple):
-    """The verdict on the zeros with which a counter's values begin."""
-
-    end: int = 0  # the row of the first other value; 0 if the zeros are a true start
-    is_certain: bool = False  # if not, the jump counts as growth after a reset
-    is_open: bool = False  # values after the last row might change the verdict
-
-
 class Drops:
     """Finds the resets and dropouts among a counter's values, which are sorted by time. A row is an index of a value."""
 
     def __init__(self, values: Sequence[float]) -> None:
         self._values = values
         self._last_dip: _Dip | None = None
+        self._boot_end = 0  # the row of a sudden jump from opening zeros
         self.dropouts: list[range] = []
         self.resets: list[int] = []  # the row after each reset
         # The rows, up to the last return, in which values before the first row might reveal or disprove a dropout.
@@ -51,6 +45,7 @@ class Drops:
     def find(self) -> Iterator[None]:
         """Fill the attributes. Yield after each short piece of work, so that the caller can pause."""
         self.doubtful = yield from self._doubtful_start()
+        yield from self._find_boot()
         for first in range(1, len(self._values), _ROWS_AT_ONCE):
             part = list(self._values[first - 1 : first + _ROWS_AT_ONCE])
             for row in compress(range(first, len(self._values)), map(gt, part, part[1:])):
@@ -58,26 +53,24 @@ class Drops:
                     yield from self._classify(row)
             yield
 
-    def find_boot(self, times: Sequence[int]) -> Generator[None, None, Boot]:
-        """Judge a sudden jump from opening zeros. They are certainly a boot's if it is to 100 or more, and then slow."""
+    def _find_boot(self) -> Iterator[None]:
+        """Note a sudden jump from opening zeros as a reset."""
         values = self._values
         jump = (yield from self._next_change(0)) if values and not values[0] else None
-        if jump is None or values[jump] < 0:
-            return Boot()
+        if jump is None:
+            return
         is_large = _is_small_step(_ASSUMED_STEP, values[jump])
-        row = first = yield from self._next_change(jump)
-        while is_large and row is not None and _is_drop(values[row - 1], values[row]):  # further boots
-            end = yield from self._next_change(row)
-            if end is None or not _is_return(values[row - 1], values[end]):
-                return Boot(is_open=end is None)
-            row = yield from self._next_change(end)
+        row = yield from self._next_change(jump)
         if row is None:
-            return Boot(jump if is_large and first is None else 0, is_open=is_large)
-        step = abs(values[row] - values[row - 1])
-        step_ms, jump_ms = times[row] - times[row - 1], times[jump] - times[jump - 1]
-        is_sudden = _SUDDEN * step <= values[jump] and _SUDDEN * step * jump_ms <= values[jump] * step_ms
-        is_slow = _is_small_step(step, values[row])
-        return Boot(jump, is_large and is_slow) if is_sudden and (is_large or is_slow) else Boot()
+            is_sudden, self.open = is_large, range(jump, jump + 1)
+        elif is_large and _is_drop(values[jump], values[row]):  # further boots, or a daily counter
+            is_sudden = yield from self._opens_with_dropouts(row)
+            self.open = range(jump, self.open.stop)
+        else:
+            is_sudden = _SUDDEN * abs(values[row] - values[jump]) <= values[jump]
+        if is_sudden:
+            self._boot_end = jump
+            self.resets.append(jump)
 
     def _classify(self, row: int) -> Iterator[None]:
         before, low = self._values[row - 1], self._values[row]
@@ -106,7 +99,7 @@ class Drops:
         # The return from a dip says nothing about the counter's pace, so consecutive dips are all of one kind.
         if self._last_dip is not None and earlier in self._last_dip.rows:
             return self._last_dip.is_dropout
-        return _is_small_step(before - self._values[earlier], before)
+        return earlier < self._boot_end or _is_small_step(before - self._values[earlier], before)
 
     def _opens_with_dropouts(self, first_row: int) -> Generator[None, None, bool]:
         """Judge the dips that come before any other change. A counter that refills in one step has one every day."""

@@ -135,7 +135,7 @@ def test_without_an_earlier_change_the_next_one_decides(aggregate, last, expecte
 
 def test_a_zero_after_an_outage_is_no_start_of_an_increase():
     readings = [(0, 24_000), (1, 24_001), (100, 0), (101, 24_101), (102, 24_102)]
-    assert report(readings, "increase", (96, 120), look_back="1d") == (1, 0)
+    assert report(readings, "increase", (96, 120), look_back="1d") == (24_102, 1)
     assert report(readings, "increase", (96, 120)) == (101, 0)
 
 
@@ -150,18 +150,27 @@ def test_an_increase_counts_from_the_last_reading_before_a_pause(idle_days):
 @pytest.mark.parametrize(
     ("readings", "total", "resets"),
     [
-        pytest.param({0: 0, 1: 24_000, 2: 24_001}, 1, 0, id="a boot"),
-        pytest.param({0: 0, 1: 0, 2: 24_000, 3: 0, 4: 24_001, 5: 24_002}, 2, 0, id="several boots"),
+        pytest.param({0: 0, 1: 24_000, 2: 24_001}, 24_001, 1, id="a boot"),
+        pytest.param({0: 0, 1: 300, 2: 301}, 301, 1, id="a boot, or a burst"),
+        pytest.param({0: 0, 1: 0, 2: 24_000, 3: 0, 4: 24_001, 5: 24_002}, 24_002, 1, id="several boots"),
         pytest.param({0: 0, 1: 24_000}, 24_000, 1, id="no later change yet"),
         pytest.param({0: 0, 1: 24_000, 2: 24_500}, 24_500, 1, id="a fast counter"),
         pytest.param({0: 0, 1: 85, 2: 85.5}, 85.5, 1, id="a small counter"),
-        pytest.param({0: 0, 720: 720, 721: 721}, 721, 0, id="a new meter that was offline"),
-        pytest.param({0: 0, 1: 500, 2: 1000}, 1000, 0, id="a new meter"),
+        pytest.param({0: 0, 720: 720, 721: 721}, 721, 1, id="a new meter that was offline"),
+        pytest.param({0: 0, 1: 1, 2: 2}, 2, 0, id="a new counter"),
+        pytest.param({0: 0, 1: 150, 2: 310, 3: 450}, 450, 0, id="a new meter"),
     ],
 )
-def test_a_sudden_jump_from_a_first_zero_is_left_out_or_reported(aggregate, readings, total, resets):
+def test_a_sudden_jump_from_a_first_zero_counts_and_is_reported(aggregate, readings, total, resets):
     assert report(readings.items(), aggregate) == (total, resets)
     assert report(readings.items(), aggregate, (0, 1000)) == (total, resets)
+
+
+@pytest.mark.parametrize("aggregate", ["increase", "consumption"])
+@pytest.mark.parametrize(("last", "resets"), [(51, 1), (100, 0)])
+def test_the_next_change_judges_a_jump_however_late_it_comes(aggregate, last, resets):
+    readings = [(0, 0), *((hour, 50) for hour in range(1, 9 * DAY)), (9 * DAY, last)]
+    assert report(readings, aggregate, (0, DAY)) == (50, resets)
 
 
 def test_a_jump_from_the_zero_of_a_real_reset_counts_in_any_range():

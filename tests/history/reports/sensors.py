@@ -7,7 +7,9 @@ The broker sees only the readings, so it can't know better in these cases. The s
 - shallow reset: a restart at 90% of the old value or more looks like a correction;
 - unread usage: what a counter counts between its last reading and its restart is in no reading;
 - unknown pace: dropouts before a meter's first change look like resets, unless that change is a small step;
-- open dropout: a dropout that ends a series has no value to return to, nor has one that begins it, except a boot's 0.
+- open dropout: a dropout that begins or ends a series has no value to return to.
+
+A series may begin with the 0 of a boot. The jump from it must count, and be reported as a reset.
 """
 
 from itertools import pairwise
@@ -62,7 +64,8 @@ def lifetime_meter(rng, span):
     counts = _with_known_pace(counts, _with_dropouts(rng, counts.copy()))
     change = next((later for earlier, later in pairwise(counts) if _is_visible_change(earlier, later)), None)
     has_boot = change is not None and not change.is_reset and rng.random() < 0.5
-    return [Count(counts[0].time_ms - 10_000, 0, 0), *counts] if has_boot else counts
+    boot = Count(counts[0].time_ms - 10_000, 0, -counts[0].sent)
+    return [boot, counts[0]._replace(is_reset=True), *counts[1:]] if has_boot else counts
 
 
 def _is_visible_change(earlier, later):
