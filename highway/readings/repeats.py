@@ -1,10 +1,10 @@
 """Leave out the readings that a sensor has sent again, in a topic entry with `readings` and timestamps.
 
-A list's items of one timestamp are *repeats* if they equal the topic's last readings with that timestamp. So equal
-items of one list all count, and so does a price that is revised and then restored. A message without a list always counts.
+A list begins with *repeats* if all its items up to the topic's newest timestamp equal the last readings with their
+timestamps. They must have two timestamps, or be a whole earlier list, because two lists can share one second's events.
 
 The history writer leaves out the repeats within a span. Blocks don't tell where their messages end, so a reader takes
-a span for one message, and finds the repeats between spans, and among the messages that no span covers.
+a span for one list, of which any items can be repeats. It also finds those among the messages that no span covers.
 """
 
 from array import array
@@ -17,6 +17,7 @@ from highway.descriptions import Description
 from highway.storage import Columns
 
 from . import variants
+from .blocks import head_of
 from .decoding import COMMIT_TIME, arrival_times
 from .quality import contents_of
 from .runs import Run
@@ -63,10 +64,10 @@ class Repeats:
 
     def new_in_block(self, offset: int, topic: bytes, payload: bytes, run: Run) -> Run | None:
         """Return a block's `run` without its repeats, or None if nothing is left."""
-        known = self.topics[topic]
+        known, head = self.topics[topic], head_of(payload)
         known.span = range(known.span.start if offset == known.span.stop else offset, offset + 1)
-        earlier = known.in_blocks(run.times, known.span.start) if run.times[0] <= known.newest_ms else None
-        known.newest_ms = max(known.newest_ms, run.times[-1])
+        earlier = known.in_blocks(run.times, known.span.start) if head.first_ms < known.newest_ms else None
+        known.newest_ms = max(known.newest_ms, head.last_ms)
         known.blocks.append((known.span.start, payload))
         if not earlier or not variants.of_topic(self._description, topic).readings:
             return run
@@ -76,26 +77,25 @@ class Repeats:
 
     def new_rows(self, readings: Columns, times: Sequence[int], rows: Sequence[int]) -> list[int]:
         """Return those of `rows` that are no repeats. `readings` is a part that `split` has yielded."""
-        new: list[int] = []
+        new = set(rows)
         all_hashes = list(map(hash, readings.payloads))
-        for _, of_message in groupby(rows, readings.offsets.__getitem__):
-            own = list(of_message)
+        for _, of_message in groupby(range(len(times)) if rows else (), readings.offsets.__getitem__):
+            if new.isdisjoint(own := list(of_message)):
+                continue
             known = self.topics[readings.topics[own[0]]]
             own_times, hashes = array("q", map(times.__getitem__, own)), array("q", map(all_hashes.__getitem__, own))
             if min(own_times) <= known.newest_ms:
-                repeated = self._repeats_in(readings.select(own), own_times, hashes)
-                own = [row for place, row in enumerate(own) if place not in repeated]
+                new.difference_update(map(own.__getitem__, self._repeats_in(readings.select(own), own_times, hashes)))
             newest_ms = max(own_times)
             known.newest_ms = max(known.newest_ms, newest_ms)
             known.messages.append((newest_ms, own_times, hashes))
-            new += own
-        return new
+        return sorted(new)
 
-    def _repeats_in(self, message: Columns, times: Sequence[int], hashes: Sequence[int]) -> set[int]:
+    def _repeats_in(self, message: Columns, times: Sequence[int], hashes: Sequence[int]) -> list[int]:
         topic = message.topics[0]
         # `split` gives a subclass of bytes to a payload that is no item of the configured list.
         if type(message.payloads[0]) is not bytes or not variants.of_topic(self._description, topic).readings:
-            return set()
+            return []
         known, oldest_ms = self.topics[topic], min(times)
         in_messages: _ByTime = {}
         for newest_ms, earlier_times, earlier_hashes in known.messages:
@@ -106,7 +106,10 @@ class Repeats:
         if others and (in_blocks := known.in_blocks(others)):
             repeated |= _repeated(times, list(map(_comparable, contents_of(message))), in_blocks)
         arrival_ms = arrival_times(message)[0]  # the time of a reading without a timestamp
-        return {row for row in repeated if times[row] != arrival_ms}
+        old = [row for row, time_ms in enumerate(times) if time_ms <= known.newest_ms and time_ms != arrival_ms]
+        old_hashes = array("q", map(hashes.__getitem__, old))
+        is_evident = len({times[row] for row in old}) > 1 or any(old_hashes == whole for *_, whole in known.messages)
+        return old if is_evident and repeated.issuperset(old) else []
 
 
 def _by_time(pairs: Iterable[tuple[int, Any]]) -> _ByTime:

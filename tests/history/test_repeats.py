@@ -34,9 +34,12 @@ async def answers(site, folder):
     ("messages", "total", "last"),
     [
         pytest.param([listed((1, 1), (2, 2.5))] * 3, 3.5, 2.5, id="resent"),
-        pytest.param([listed((1, 1)), listed((2, 2))] * 2, 3, 2, id="two in flight"),
-        pytest.param([listed((1, 1)), listed((1, 1), (2, 2))], 3, 2, id="resent with the next"),
-        pytest.param([listed((1, 1), (1, 1))] * 2, 2, 1, id="equal items of one list"),
+        pytest.param([listed((1, 1), (2, 1)), listed((3, 1), (4, 2))] * 2, 5, 2, id="two in flight"),
+        pytest.param([listed((1, 1), (2, 1)), listed((1, 1), (2, 1), (3, 2))], 4, 2, id="resent with the next"),
+        pytest.param([listed((1, 1), (1, 1), (2, 1))] * 2, 3, 1, id="equal items of one list"),
+        pytest.param([listed((1, 1), (2, 1)), listed((2, 1), (3, 1))], 4, 1, id="a second's events in two lists"),
+        pytest.param([listed((1, 1), (2, 1)), listed((2, 1))], 3, 1, id="a second's last event alone"),
+        pytest.param([item(1, 1)] * 2, 2, 1, id="only single events"),
         pytest.param([listed((1, 1), id=1), listed((1, 1), id=2)], 2, 1, id="two devices"),
         pytest.param([listed((1, 20)), listed((1, 25)), listed((1, 20))], 65, 20, id="revised and restored"),
         pytest.param([listed((0, 5)), item(1, 1), item(1, 1)], 7, 1, id="single events"),
@@ -54,6 +57,26 @@ def test_only_a_resent_item_counts_once(tmp_path, messages, total, last, spans_e
             return await answers(site, tmp_path / "copy")
 
     assert asyncio.run(run()) == (total, last)
+
+
+@pytest.mark.parametrize("has_history", [False, True])
+@pytest.mark.parametrize(
+    ("messages", "total"),
+    [
+        pytest.param([listed((1, 1)), listed((2, 1))] * 2, 2, id="lists of one item"),
+        pytest.param([listed((1, 1)), listed((1, 1), (2, 1))], 2, id="one item, resent with the next"),
+        pytest.param([listed((1, 1), (2, 1), (5, 1)), listed((1, 1), (2, 1), (4, 1))], 6, id="two lanes without an id"),
+    ],
+)
+def test_within_a_span_whole_lists_are_compared(tmp_path, messages, total, has_history):
+    async def run():
+        async with running_site("3650d", readings="data") as site:
+            site.store(LOG, *(json.dumps(message).encode() for message in messages), topic=b"a")
+            if has_history:
+                await site.write_all()
+            return await answers(site, tmp_path / "copy")
+
+    assert asyncio.run(run()) == (total, 1)
 
 
 def test_equal_items_of_one_list_count_although_they_fill_several_blocks(tmp_path):

@@ -192,7 +192,7 @@ class Lists(Reports):
 
     def __init__(self, site, rng):
         super().__init__(site, rng)
-        kinds = sensors.rain_gauge, sensors.gate, sensors.tariff
+        kinds = sensors.rain_gauge, sensors.gate, sensors.turnstile, sensors.tariff
         self.uploads = {f"field/{kind.__name__}": kind(rng, self.calendar.span) for kind in kinds}
 
     def arrivals(self):

@@ -155,8 +155,10 @@ def rain_gauge(rng, span):
         taken = [(time_ms - rng.randrange(1, 4) * HOUR_MS, rng.choice([1, 1, 2.5])) for _ in range(rng.randrange(1, 5))]
         readings += taken
         messages.append((time_ms, _list_of(unconfirmed + taken)))
-        unconfirmed = taken if rng.random() < 0.1 else []
-        delays = rng.choices([0, 1, 5, 30], k=rng.choice([0, 0, 0, 1, 2]))
+        # A list of one timestamp that comes again after the history was written looks like new events.
+        is_recognisable = len(dict(taken)) > 1
+        unconfirmed = taken if is_recognisable and rng.random() < 0.1 else []
+        delays = rng.choices([0, 1, 5, 30], k=rng.choice([0, 0, 0, 1, 2]) if is_recognisable else 0)
         messages += [(time_ms + hours * HOUR_MS, _list_of(taken)) for hours in delays]
     return Uploads(readings, messages)
 
@@ -165,6 +167,16 @@ def gate(rng, span):
     """Return a gate that sends each passage without a list. Some passages have the same second."""
     times = [time_ms for time_ms in range(span.start, span.stop, 17 * HOUR_MS) for _ in range(rng.randrange(1, 4))]
     return Uploads([(time_ms, 1) for time_ms in times], [(time_ms + 500, {"ts": time_ms, "v": 1}) for time_ms in times])
+
+
+def turnstile(rng, span):
+    """Return a turnstile that uploads its passages in lists. The last second of one list is often the next one's first."""
+    readings, messages = [], []
+    for first_ms, last_ms in pairwise(range(span.start, span.stop, 11 * HOUR_MS)):
+        passages = [(first_ms, 1)] * rng.randrange(3) + [(last_ms - HOUR_MS, 1)] + [(last_ms, 1)] * rng.randrange(3)
+        readings += passages
+        messages.append((last_ms + 500, _list_of(passages)))
+    return Uploads(readings, messages)
 
 
 def tariff(rng, span):
