@@ -34,6 +34,7 @@ logger = logging.getLogger("highway.history")
 
 # A reading that is dated further ahead comes from a wrong clock, and would make each search read the whole log.
 MAX_LEAD_MS = 400 * 86_400_000
+_SAVED_RECORDS = 100_000  # progress is stored this often, so that a gateway with short runs finishes too
 _INTERVAL_S = 3600
 _AGE_MS = CLOCK_LEAD_MS - 2 * 1000 * _INTERVAL_S
 
@@ -54,41 +55,51 @@ async def measure_leads(core: Core) -> None:
     for name, logs in by_entry.items():
         if has_timestamps(description := core.description_of(name)):
             try:
-                await _Measurement(core, description).run(name, logs)
+                await _Measurement(core, name, description).run(logs)
             except StorageError as error:
                 logger.warning("log %s can't be searched for forecasts, so its charts read more: %s", name, error)
 
 
 class _Measurement:
-    def __init__(self, core: Core, description: Description) -> None:
+    def __init__(self, core: Core, name: str, description: Description) -> None:
         self._core = core
+        self._name = name
         self._description = description
         self._selection = Selection(b"", range(NO_END), Period(), description, core.storage.time.wall_ms)
         self._pace = GentleTurns(core.counters, lambda: False)
         self._lead_ms = 0
 
-    async def run(self, name: str, logs: Sequence[Log]) -> None:
+    async def run(self, logs: list[Log]) -> None:
         now_ms, state = self._core.clock.now_ms(), self._core.storage.meta
-        from_ms, self._lead_ms = read_lead(state, name, self._description, now_ms)
+        from_ms, self._lead_ms = read_lead(state, self._name, self._description, now_ms)
         until_ms = max(from_ms, now_ms - _AGE_MS)
-        must_store = not from_ms and state.get(lead_key(name)) is not None  # replace a void key
+        must_store = not from_ms and state.get(lead_key(self._name)) is not None  # replace a void key
+        # The progress in the last log holds for the whole entry, so the longest log comes last.
+        logs.sort(key=lambda log: log.high_watermark - log.log_start_offset)
         for log in logs:
             start = await result_of(partial(log.offset_at, from_ms))
             offsets = range(max(start, log.log_start_offset), await result_of(partial(log.offset_at, until_ms)))
             must_store |= bool(offsets)
-            await self._read(log, offsets)
+            await self._read(log, offsets, is_last=log is logs[-1])
         if must_store:
-            self._core.store([(lead_key(name), encode_lead(Lead(until_ms, self._lead_ms), self._description))])
+            self._store(until_ms)
 
-    async def _read(self, log: Log, offsets: range) -> None:
+    def _store(self, until_ms: int) -> None:
+        self._core.store([(lead_key(self._name), encode_lead(Lead(until_ms, self._lead_ms), self._description))])
+
+    async def _read(self, log: Log, offsets: range, *, is_last: bool) -> None:
         note = self._note_blocks if is_history_log(log.name) else self._note_messages
         bad = BadMessages()
+        saved = offsets.start
         async with aclosing(scan(log, offsets)) as batches:
             async for batch, _ in batches:
                 for step in in_steps(batch.columns(), STEP_READINGS, STEP_BYTES):
                     bad.sift(log.name, step.records(), note, self._description)
                     if self._pace.is_turn_over:
                         await self._pace.give_way()
+                if is_last and batch.end_offset >= saved + _SAVED_RECORDS:
+                    saved = batch.end_offset
+                    self._store(self._core.storage.time.wall_ms(batch.last_ms))
 
     def _note_messages(self, records: Sequence[Record]) -> None:
         for readings in self._selection.readings_of(as_columns(records)) if records else ():

@@ -7,6 +7,8 @@ from unittest.mock import patch
 import pytest
 
 from highway.clock import SystemClock
+from highway.errors import StorageError
+from highway.history import lead_watch
 from highway.history.lead_watch import measure_leads
 from highway.readings.leads import CLOCK_LEAD_MS, read_lead
 from tests.harness.commands import highway
@@ -131,5 +133,29 @@ def test_a_search_begins_earlier_only_for_forecasts_and_until_the_time_keys_chan
             assert searched_days(site) == searched
             site.description = site.description._replace(time_field="other")
             assert searched_days(site) == round(site.clock.now_ms() / CLOCK_LEAD_MS)
+
+    asyncio.run(run())
+
+
+def test_an_interrupted_measurement_keeps_its_progress():
+    whole_scan = lead_watch.scan
+
+    async def interrupted_scan(log, offsets):
+        async for found in whole_scan(log, range(offsets.start, 2)):
+            yield found
+        raise StorageError("the disk is gone", "attach it")
+
+    async def run():
+        async with running_site() as site:
+            site.log_keys["retention_ms"] = None
+            site.reload()
+            for days in 0, 0, 20:
+                store_ahead(site, days)
+                site.pass_time(3 * DAY_S)
+            with patch.multiple(lead_watch, scan=interrupted_scan, _SAVED_RECORDS=1):
+                await site.finish(measure_leads(site.broker.core))
+            assert searched_days(site) == 6
+            await site.finish(measure_leads(site.broker.core))
+            assert searched_days(site) == 20
 
     asyncio.run(run())
