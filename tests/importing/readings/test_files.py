@@ -111,7 +111,7 @@ def test_another_encoding_is_refused_unless_it_is_named(read, encoding, line):
         ("start,end,v\n2024-03-13,2024-03-14,1", 2, "--time-column"),
         ("time;v\n2024-03-13;1.234", 2, "--decimal"),
         ("time,v\n2024-03-13,1\n2024-03-14,21,5", 3, "has 3 cells"),
-        ("time,v,p,a,b\n2024-03-13,28,09,1013,25,,", 2, "has 7 cells"),
+        ("time,v,p,a,b\n2024-03-13,28,09,1013,25,,", 2, "'28,09' may be one number"),
         ("time,v,note\n2024-03-13,28,\n2024-03-14,28,09,", 3, "has 4 cells"),
         ("time,v,note\n2024-03-13,28,09,", 2, "'28,09' may be one number"),
         ('time,v\n"2024-03-13,1"', 2, "single cell"),
@@ -430,6 +430,7 @@ def test_a_very_long_column_name_is_not_repeated_in_each_row(read):
         ("time,a,b\n2024-03-13,28,9,", {"decimal_mark": "."}),
         ("time,a,b\n2024-03-13,28,9,\n2024-03-14,28.5,9,", {}),
         ("time;a;b\n2024-03-13;28;9;", {}),
+        ("time;a;b\n2024-03-13;28;9;;\n2024-03-14;28,5;9;;", {}),
     ],
 )
 def test_rows_may_end_with_a_separator_that_the_header_lacks(read, text, flags):
