@@ -38,7 +38,7 @@ async def unsent_count(positions: Positions) -> int:
     await positions.look_for_logs()
     for feed, track in list(positions.logs.items()):
         end, readable_end = feed.log.log_end_offset, feed.log.high_watermark  # what can't be read yet counts
-        if track.refusals.dead_letters or await first_unsent(positions, feed, readable_end) < end:
+        if track.refusals.dead_letters or await first_unsent(positions, feed, readable_end, lambda _: False) < end:
             return positions.unsent
     return 0
 
