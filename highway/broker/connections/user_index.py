@@ -2,9 +2,9 @@
 
 from collections.abc import Mapping
 
+from highway.broker.lookups import STEP_ITEMS
 from highway.broker.sessions.session import Session
 from highway.broker.small_mappings import NO_ITEMS, with_item, without
-from highway.broker.lookups import STEP_ITEMS
 
 
 class UserIndex:
