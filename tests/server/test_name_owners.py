@@ -100,6 +100,26 @@ def test_a_line_that_was_deleted_while_the_broker_was_down_is_noticed(site):
     assert site.wake(site.add(site.other), "other") == set()
 
 
+@pytest.mark.parametrize("apply", [Site.reload, Site.restart])
+def test_a_file_that_is_emptied_and_written_with_new_hashes_keeps_the_messages(site, apply):
+    site.leave_messages(site.add(site.main))
+    site.main.write_text("")
+    apply(site)
+    logins = add_users(site.main, "shop", "anna")
+    site.shop = logins["shop"]
+    apply(site)
+    assert site.wake(logins["anna"]) == BOTH
+
+
+def test_a_name_that_is_missing_when_an_emptied_file_is_written_again_has_left(site):
+    site.leave_messages(site.add(site.main))
+    site.main.write_text("")
+    site.reload()
+    site.shop = add_users(site.main, "shop")["shop"]
+    site.reload()
+    assert site.wake(site.add(site.main)) == set()
+
+
 def test_a_stored_user_gets_nothing_of_a_files_namesake_and_keeps_its_own(site):
     site.leave_messages(site.add(site.main))
     change_users(site.main, {"anna": None})

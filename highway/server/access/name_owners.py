@@ -1,7 +1,8 @@
 """Notice when a user name passes to a new owner, and end what waits for the former owner before the new one logs in.
 
 A name that was removed, and returns with another password hash or as a stored user, has a new owner. A line that returns
-unchanged keeps its messages, and so does a new password of a name that has never left.
+unchanged keeps its messages, and so does a new password of a name that has never left. A file that loses all of
+several users at once is lost or still being written, so their names haven't left.
 
     0/<first two digits of a name's digest>    JSON: an `_Owner` for each such digest
 
@@ -13,7 +14,7 @@ Owner: the event loop. A thread compares the files with the record.
 
 import asyncio
 import logging
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import NamedTuple
@@ -41,6 +42,7 @@ class _Owner(NamedTuple):
     hashes: Collection[str] = ()  # the digests of its hashes in all password files; they reveal no salt
     removals: Collection[str] = ()  # the notes of `highway users rm` that a broker has seen for the name
     has_left: bool = True
+    file: str = ""  # the digest of the configuration key of a password file that has the name
 
 
 type _Changes = Mapping[str, _Owner | None]  # by the digest of a name; None deletes its record
@@ -74,7 +76,8 @@ def _compare(stored: Iterable[bytes], auth: AuthSettings, stored_users: Iterable
     files = auth.password_files.values()
     changes: dict[str, _Owner | None] = {}
     passed_on = []
-    for user in {user for file in files for user in file.hashes}:
+    homes = {short_digest(key): file for key, file in auth.password_files.items()}
+    for user, home in {user: home for home, file in homes.items() for user in file.hashes}.items():
         digest = short_digest(user)
         hashes = {short_digest(file.hashes[user]) for file in files if user in file.hashes}
         removals = {file.removals[digest] for file in files if digest in file.removals}
@@ -84,13 +87,17 @@ def _compare(stored: Iterable[bytes], auth: AuthSettings, stored_users: Iterable
             if was_removed and hashes.isdisjoint(former.hashes):
                 passed_on.append(user)
             removals.update(former.removals)  # another node's file may still lack a note
-        if (owner := _Owner(sorted(hashes), sorted(removals), has_left=False)) != former:
+        if (owner := _Owner(sorted(hashes), sorted(removals), has_left=False, file=home)) != former:
             changes[digest] = owner
     if missing := {digest: former for digest, former in owners.items() if not former.has_left}:
         staying = set(map(short_digest, stored_users))
-        changes |= {
-            digest: None if digest in staying else one._replace(has_left=True) for digest, one in missing.items()
-        }
+        losses = Counter(one.file for one in missing.values())
+        lost = {home for home, file in homes.items() if losses[home] > 1 and not (file.hashes or file.removals)}
+        for digest, one in missing.items():
+            if digest in staying:
+                changes[digest] = None
+            elif one.file not in lost:
+                changes[digest] = one._replace(has_left=True)
     return changes, passed_on
 
 
