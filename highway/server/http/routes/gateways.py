@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 from aiohttp import web
 
 from highway.broker.access.gateway_states import gateway_of, state_filters, state_topic_of
+from highway.broker.publishing.cut_gateways import cut_at_ms
 from highway.broker.special_topics import HEALTH_ALARMS
 from highway.foundations.turns import in_turns
 from highway.server.http import models
@@ -71,6 +72,18 @@ def _last_state(api: Api, name: str) -> _Connection:
     return _Connection(message.payload == b"1", core.storage.time.wall_ms(message.stored_ms), has_session=False)
 
 
+def _unless_cut(api: Api, name: str, connection: _Connection) -> _Connection:
+    """Return the connection, or an outage since this broker's stop if the gateway hasn't returned after that."""
+    core = api.broker.core
+    cut_ms = cut_at_ms(core, state_topic_of(core.settings.prefixes, name))
+    if cut_ms is None or connection.since_ms is None:
+        return connection
+    if connection.online:
+        is_back = connection.has_session or connection.since_ms > cut_ms  # it may have returned without a will
+        return connection if is_back else connection._replace(online=False, since_ms=cut_ms)
+    return connection._replace(since_ms=min(connection.since_ms, cut_ms))
+
+
 async def _connections(api: Api, names: list[str]) -> dict[str, _Connection]:
     """Return the connection of each gateway.
 
@@ -86,6 +99,7 @@ async def _connections(api: Api, names: list[str]) -> dict[str, _Connection]:
             found[name] = _Connection(summary["online"], summary["since_ms"], has_session=True)
         else:
             found[name] = _last_state(api, name)
+        found[name] = _unless_cut(api, name, found[name])
     return found
 
 
