@@ -42,6 +42,6 @@ class Centre(Site):
         return {(one.sensor.decode(), one.field, one.state): bool(time_of(one)) for one in self.run(listed())}
 
     def past(self, **question):
-        filters = self.board.gateways.topic_filters
-        found, is_complete = self.run(past_alarms(self.harness.broker, filters, EVERYTHING._replace(**question)))
+        gateways = self.board.gateways
+        found, is_complete = self.run(past_alarms(self.harness.broker, gateways, EVERYTHING._replace(**question)))
         return [(one.sensor.decode(), one.state, one.since_ms, until_ms) for one, until_ms in found], is_complete

@@ -295,6 +295,14 @@ def test_another_kind_of_alarm_is_no_repeat_and_missing_hides_no_wrong_value(sit
     assert text.startswith("2 alarms: 1 above a limit, 1 without a value; 2 other alarms still open\n")
 
 
+def test_the_repeat_of_a_forgotten_silence_is_left_out(site):
+    site.notify()
+    for expected in 1, 0:
+        site.forward("site7/a", "silent", field="")
+        assert len(site.told(60)) == expected
+        site.run(site.board.gateways.forget(b"site7/a"))
+
+
 def test_an_old_all_clear_that_a_gateway_sends_late_is_left_out(site):
     site.notify()
     now_ms = site.clock.now_ms()

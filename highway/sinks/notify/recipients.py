@@ -145,7 +145,8 @@ class UrlRecipient:
         else:
             changes, draft.review_at_ms = {}, self._review_at_ms
         async for subject, change in in_steps(messages.changes.items()):
-            if not self._board.gateways.is_outdated(subject, change.order):
+            gateways = self._board.gateways
+            if not gateways.is_outdated(subject, change.order) and not gateways.stays_forgotten(change.last):
                 changes[subject] = change.joined(held.get(subject))
         async for subject, change in in_steps(changes.items()):
             self._add_change(draft, subject, change)
