@@ -13,10 +13,16 @@ function decoded(part) {
   }
 }
 
+// In a query, + stands for a space. But somebody who types it as a whole topic level, or in a time's offset, means a +.
+const TYPED_PLUS = /(?<=[=/]|%2F)\+(?=$|[&/]|%2F)|(?<=:\d\d)\+(?=\d\d)/gi;
+
+// Writes a space as %20, so that it can't be taken for a typed +.
+const queryOf = (settings) => String(new URLSearchParams(settings)).replaceAll("+", "%20");
+
 export function currentAddress() {
   const [path, query = ""] = location.hash.split(/\?(.*)/s);
   const [, kind, name = "", ...levels] = path.split("/");
-  return { path, kind, name: decoded(name), topic: decoded(levels.join("/")), query };
+  return { path, kind, name: decoded(name), topic: decoded(levels.join("/")), query: query.replace(TYPED_PLUS, "%2B") };
 }
 
 export function topicAddress(log, topic) {
@@ -27,19 +33,19 @@ export const messageAddress = (log, offset) => `#/log/${encodeURIComponent(log)}
 export const clientAddress = (client) => `#/clients/${encodeURIComponent(client)}`;
 export const groupAddress = (group) => `#/groups/${encodeURIComponent(group)}`;
 export const forwarderAddress = (name) => `#/forwarding/${encodeURIComponent(name)}`;
-export const sensorsAddress = (search) => `#/sensors?${new URLSearchParams({ search })}`;
+export const sensorsAddress = (search) => `#/sensors?${queryOf({ search })}`;
 
 // Where an alarm leads: to Gateways for a health problem or a connection state, otherwise to its sensor's page. A topic
 // without a log has only its row on Sensors.
 export function alarmedAddress({ topic, log, problem, gateway }) {
   const search = problem ? /([^/]*)\/?\$SYS\/health$/.exec(topic)?.[1] : gateway;
-  if (search !== undefined) return `#/gateways?${new URLSearchParams({ search })}`;
+  if (search !== undefined) return `#/gateways?${queryOf({ search })}`;
   return log ? topicAddress(log, topic) : sensorsAddress(topic);
 }
 
 // The address of the current page with other settings, of which empty ones are left out.
 export function listAddress(settings) {
-  const query = new URLSearchParams(Object.entries(settings).filter(([, value]) => value));
+  const query = queryOf(Object.entries(settings).filter(([, value]) => value));
   return `${currentAddress().path}?${query}`.replace(/\?$/, "");
 }
 

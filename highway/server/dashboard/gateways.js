@@ -5,9 +5,11 @@ import { clientAddress } from "./address.js";
 import { AlarmDesk, OpenAlarms } from "./alarms.js";
 import { getPage } from "./api.js";
 import { h, put, show, showChanged } from "./dom.js";
+import { selects } from "./filters.js";
 import { ago, counted, number } from "./format.js";
 import { visibleName } from "./names.js";
 import { muted, pill, timeAgo } from "./parts.js";
+import { problemText } from "./states.js";
 import { ROWS, Table } from "./table.js";
 
 const COLUMNS = [
@@ -23,7 +25,7 @@ function connectionOf({ online, since_ms: sinceMs }) {
 }
 
 function refusalOf({ refusal }) {
-  return refusal && h("div", { class: "warned" }, `refused ${ago(refusal.when_ms)}: ${refusal.reason}`);
+  return refusal && h("div", { class: "warned" }, `refused ${ago(refusal.when_ms)}: ${problemText(refusal.reason)}`);
 }
 
 export class GatewaysPage {
@@ -36,8 +38,9 @@ export class GatewaysPage {
       createRow: (...parts) => this.createRow(...parts),
       whyEmpty: ({ search }) => (search ? "No gateway matches the search." : NONE),
     });
+    this.topics = []; // those on which the listed gateways have alarms, or would usually get them
     this.status = h("span", { class: "muted", id: "status" });
-    this.desk = new AlarmDesk(this.table.element, () => this.table.reload(), { buttons: ["Mute", "Forget"] });
+    this.desk = new AlarmDesk(this.table.element, () => this.table.reload(), { lists: (filter) => this.concerns(filter), buttons: ["Mute", "Forget"] });
     show(page, h("section", { class: "card" },
       h("div", { class: "head" }, h("h1", {}, "Gateways"), this.status, h("span", { class: "spacer" }), this.table.search),
       this.table.problem, this.desk.element));
@@ -49,7 +52,14 @@ export class GatewaysPage {
     const { gateways, total, offline, with_alarms: troubled } = await getPage("gateways", { ...query, limit: ROWS }, signal);
     const counts = [counted(total, "gateway"), offline && `${number(offline)} offline`, troubled && `${number(troubled)} with a problem`];
     put(this.status, counts.filter(Boolean).join(", "));
+    this.topics = gateways.flatMap(({ gateway, topics }) => [`${gateway}/$SYS/health`, ...topics.map(({ topic }) => topic)]);
+    this.desk.showMutes();
     return { rows: gateways, total };
+  }
+
+  // Whether a mute's filter is about gateways, and not only about sensors.
+  concerns(filter) {
+    return filter.includes("$SYS/") || this.topics.some((topic) => selects(filter, topic));
   }
 
   createRow([name, connection, problems], { gateway }, element) {
@@ -78,6 +88,7 @@ export class GatewaysPage {
   }
 
   showAges() {
+    this.desk.showMutes();
     this.table.showAges();
   }
 

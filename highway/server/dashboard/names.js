@@ -18,8 +18,15 @@ export function fillName(input, name) {
   input.value = name;
 }
 
-// Returns the name that `fillName` has put into a field, or null if the operator has edited it.
-export function filledName(input) {
+// Undoes `visibleName`. Spaces around a name without quotation marks come from pasting, and are dropped.
+export function typedName(text) {
+  const trimmed = text.trim();
+  const quoted = /^"(.*)"$/.exec(trimmed)?.[1] ?? "";
+  return hasOuterSpace(quoted) ? quoted : trimmed;
+}
+
+// Returns the name in a text field: exactly the one from `fillName`, unless the operator has edited it.
+export function nameIn(input) {
   const isUnchanged = input.value === input.defaultValue.replace(/[\r\n]/g, "");
-  return isUnchanged ? input.defaultValue : null;
+  return isUnchanged ? input.defaultValue : typedName(input.value);
 }

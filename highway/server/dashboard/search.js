@@ -3,7 +3,7 @@
 import { currentAddress, listAddress } from "./address.js";
 import { h } from "./dom.js";
 import { hasWildcard, selects } from "./filters.js";
-import { fillName, filledName } from "./names.js";
+import { fillName, nameIn } from "./names.js";
 
 const inAddress = (name) => new URLSearchParams(currentAddress().query).get(name);
 
@@ -14,7 +14,7 @@ export function searchField(placeholder, oninput) {
   return field;
 }
 
-export const searchIn = (field) => filledName(field) ?? field.value.trim();
+export const searchIn = nameIn;
 
 // Whether a search is a topic filter that matches a topic, ignoring case. `lists/topic_search.py` has the same rule.
 export const matchesAsFilter = (search, topic) => hasWildcard(search) && selects(search.toLowerCase(), topic.toLowerCase());

@@ -4,6 +4,7 @@ import { get } from "./api.js";
 import { choose, h, hide, put, show } from "./dom.js";
 import { hasWildcard, selects } from "./filters.js";
 import { fieldName } from "./format.js";
+import { typedName } from "./names.js";
 
 export const MAX_SERIES = 8; // the number of series colours
 const SUGGESTIONS = 20;
@@ -116,8 +117,8 @@ export class SeriesControls {
   addRow(at) {
     const topic = h("input", {
       id: at ? null : "plot-topic", class: "mono", list: this.topics.id, "aria-label": `Topic of series ${at + 1}`, spellcheck: "false", autocomplete: "off",
-      oninput: () => this.suggest(topic.value),
-      onchange: () => this.changeTopic(at, topic.value),
+      oninput: () => this.suggest(typedName(topic.value)),
+      onchange: () => this.changeTopic(at, typedName(topic.value)),
     });
     const field = h("select", { id: at ? null : "field", "aria-label": `Field of series ${at + 1}`, onchange: () => this.changeField(at, field.value) });
     const remove = h("button", { type: "button", "aria-label": `Remove series ${at + 1}`, title: "Remove", onclick: () => this.removeOne(at) }, "\u00d7");

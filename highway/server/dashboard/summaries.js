@@ -12,7 +12,7 @@ const NAMED = 3; // a line names this many topics or gateways
 const hasPressing = (rows) => rows.flatMap(openAlarmsOf).some(isPressing);
 
 async function countSensors(filter, signal) {
-  const { total, sensors } = await get(`sensors?${filter}&without_gateways=true&limit=${NAMED}`, signal);
+  const { total, sensors } = await get(`sensors?${filter}&without_gateways=true&every_alarm=true&limit=${NAMED}`, signal);
   return { total, names: sensors.map(({ topic }) => topic), isUrgent: hasPressing(sensors) };
 }
 
@@ -27,7 +27,7 @@ const ofSensors = (filter) => ({ href: `#/sensors?${filter}`, count: (signal) =>
 
 const KINDS = {
   gateway: { title: "Gateway", one: "gateway has a problem", many: "gateways have a problem", href: "#/gateways", count: countGateways },
-  alarm: { title: "Alarm", one: "sensor has an alarm", many: "sensors have an alarm", ...ofSensors("alarms=true") },
+  alarm: { title: "Alarm", one: "sensor has an alarm", many: "sensors have an alarm", ...ofSensors("state=alarm") },
   silent: { title: "Silent", one: "sensor is silent", many: "sensors are silent", ...ofSensors("state=silent") },
 };
 

@@ -255,7 +255,7 @@ def test_forget_names_the_open_alarm_in_its_question(broker, show, questions):
     set_temperature(broker, "meat", -2)
     page = show("#/log/cold/cold%2Fmeat")
     button(page, "Forget").press("Enter")
-    expect(page.locator(".sensor #outcome")).to_contain_text("cold/meat is forgotten.")
+    expect(page.locator(".sensor #outcome")).to_contain_text("cold/meat was forgotten.")
     assert questions[0].endswith("cold/meat\n\nThis also closes its open alarm:\ntemp above -15")
     expect(page.locator(".sensor #outcome")).to_contain_text("this has ended 1 open alarm")
 

@@ -37,7 +37,7 @@ def page(broker, tab, http_port):
 def test_ages_follow_the_clock_of_the_broker(page, ahead_s):
     page.clock.set_system_time(time.time() + ahead_s)
     for address, age, expected in [
-        ("sensors", ".sensors td.age", HALF_AN_HOUR),
+        ("sensors", ".sensors [data-field=temp]", HALF_AN_HOUR),
         ("log/cold/cold%2Ffish", "#values button > :last-child", HALF_AN_HOUR),
         ("topics?search=fish", "[data-topic='cold/fish'] .age", JUST_NOW),  # the age of the message, not of its reading
         ("clients", "td[data-label=Since]", JUST_NOW),
@@ -50,14 +50,14 @@ def test_ages_follow_the_clock_of_the_broker(page, ahead_s):
 def test_ages_recover_when_the_clock_of_the_display_is_set(page):
     page.clock.set_system_time(time.time())
     page.goto("/#/sensors")
-    expect(page.locator(".sensors td.age")).to_contain_text(HALF_AN_HOUR)
+    expect(page.locator(".sensors [data-field=temp]")).to_contain_text(HALF_AN_HOUR)
     page.clock.set_system_time(time.time() - 3600)
     with page.expect_response("**/api/v1/sensors?*"):
         page.fill("#search", "nothing")
     expect(page.locator(".empty")).to_be_visible()
     page.fill("#search", "")
     expect(page.locator(".empty")).to_be_hidden()
-    expect(page.locator(".sensors td.age")).to_contain_text(HALF_AN_HOUR)
+    expect(page.locator(".sensors [data-field=temp]")).to_contain_text(HALF_AN_HOUR)
 
 
 def test_the_banner_of_a_lost_connection_has_the_time_of_the_broker(page):

@@ -44,7 +44,7 @@ def test_each_line_counts_the_rows_to_which_it_links(broker, show):
     assert page.evaluate("document.documentElement.scrollWidth") <= 360
     page.get_by_role("link", name="4 sensors have an alarm").click()
     expect(page.locator(".sensors a.topic")).to_have_text(["cold/a", "cold/b", "site7/cellar", "room/0"])
-    page.get_by_label("Only with alarms").uncheck()
+    page.get_by_role("button", name="16 all").click()
     expect(page.locator(".sensors a.topic")).to_have_count(16)
     page.go_back()
     page.get_by_role("link", name="12 sensors are silent").click()
