@@ -146,6 +146,15 @@ def test_a_probe_that_sends_an_error_text_is_not_green(broker, show):
         page.locator(card).get_by_text("probe/broken").first.click()
 
 
+def test_a_long_unreadable_message_fits_a_phone(broker, show):
+    with broker.client("probe") as probe:
+        probe.publish("probe/long", b'{"temp": 3}')
+        probe.publish("probe/long", b"x" * 300)
+    page = show("#/log/probe/probe%2Flong", width=390)
+    expect(page.locator(".sensor .warned")).to_contain_text("x...")
+    assert page.evaluate("document.documentElement.scrollWidth") <= 390
+
+
 # Gateways after a restart of the centre.
 
 
