@@ -1,12 +1,13 @@
 """Find the steps of a report that have only a part of their time, so that a short bar isn't taken for a low value.
 
 A step is partial if the range starts or ends within it, or if it isn't over. For a total of readings, a step is also
-partial if the sensor's readings start or end within it.
+partial if the sensor's readings start or end within it, or if an outage takes some of them away.
 """
 
 from typing import NamedTuple
 
 from .counters import Consumption, Increase
+from .outages import Outage
 from .reducers import CONSUMPTION, INCREASE, Steps
 from .selection import NO_END, Period
 from .series import Series
@@ -60,6 +61,21 @@ def partial_of(series: Series, aggregate: str, steps: Steps, ends: Ends) -> tupl
     has_times = bool(ends.period.from_ms) or ends.period.until_ms != NO_END  # otherwise, the readings are the range
     lacks_readings = has_times and (starts_late or ends_early)
     return sorted(partial), Period(reach.first_ms, reach.last_ms) if lacks_readings else None
+
+
+def steps_with_outages(outages: list[Outage], aggregate: str, steps: Steps) -> set[int]:
+    """Return the starts of the steps whose total lacks something because of an outage, but may have a point."""
+    partial = set()
+    for before_ms, after_ms, interval_ms in outages:
+        # A reading that is due at midnight belongs to the new day, even if the sensor is a little early.
+        jitter_ms = interval_ms // 10
+        first_step_ms = steps.start_of(before_ms + interval_ms + jitter_ms)
+        last_step_ms = steps.start_of(after_ms - interval_ms + jitter_ms)
+        if aggregate != INCREASE:
+            partial |= {first_step_ms, last_step_ms}
+        elif first_step_ms != steps.start_of(after_ms):  # the growth has gone to a later step
+            partial.add(first_step_ms)
+    return partial
 
 
 def _range_of(series: Series, ends: Ends) -> Period:

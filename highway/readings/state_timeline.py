@@ -32,7 +32,7 @@ class StateCodes:
         """Return the code of each value as it was sent, or None if it is no state. `kind` is a key of CONVERTERS."""
         texts = (_text_of(value, kind) for value in values)
         codes = self._codes
-        return [codes.setdefault(text[:MAX_STATE_CHARS], len(codes) + 1) if text else None for text in texts]
+        return [None if text is None else codes.setdefault(text[:MAX_STATE_CHARS], len(codes) + 1) for text in texts]
 
     def texts(self) -> dict[float, str]:
         """Return the state of each code."""
