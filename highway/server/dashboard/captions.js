@@ -1,19 +1,20 @@
 // The words around a chart: its title, why it is empty, and what it has and leaves out.
 
 import { badPeriods } from "./corrections.js";
-import { counted, number } from "./format.js";
-import { adviceForText, mayLackOnlyChanges } from "./held.js";
+import { counted, number, withMark } from "./format.js";
+import { adviceForText, adviceForType, mayLackOnlyChanges, showsReadings } from "./held.js";
 import { isDrawn } from "./panels.js";
 import { partialStepsNote } from "./partial.js";
 import { isTime } from "./period.js";
 import { MAX_SERIES } from "./series.js";
 import { sharesNote } from "./shares.js";
-import { OWN_ZONE, zoneOf } from "./zone.js";
+import { OWN_ZONE, decimalMarkOf, zoneOf } from "./zone.js";
 
 export const NEEDS_STATE = 'A text field needs a state under "While value equals".';
 const ONLY_CHANGES = "If this sensor reports only changes, set `only_changes: true` in its topic entry.";
+const OUTSIDE_VALID = "outside the field's `valid` range";
 
-const told = (faults) => faults.filter(([count]) => count).map(([count, what]) => `${number(count)} ${what}`);
+const told = (faults, view) => faults.filter(([count]) => count).map(([count, what]) => `${withMark(number(count), decimalMarkOf(view))} ${what}`);
 
 function whyUnconverted({ isState, unit }, { aggregate, equals }) {
   if (isState || (aggregate === "hours" && equals)) return "without a valid value";
@@ -24,14 +25,14 @@ function whyUnconverted({ isState, unit }, { aggregate, equals }) {
 // What an answer has and what it leaves out, a sentence for each series.
 export function describe({ undated, future, series }, asked, isNamed, view) {
   const hasEnd = isTime(view.until);
-  const ofAll = told([[undated, "without a valid time"], [future, `dated in the future${hasEnd ? "" : " and left out"}`]]);
-  const sentences = (series.length ? series : [{ ...asked, messages: 0 }]).slice(0, MAX_SERIES).map(({ topic, field, unit, messages, missing, unconverted, resets, isState, points, held, corrections, only_changes: onlyChanges }) => {
+  const ofAll = told([[undated, "without a valid time"], [future, `dated in the future${hasEnd ? "" : " and left out"}`]], view);
+  const sentences = (series.length ? series : [{ ...asked, messages: 0 }]).slice(0, MAX_SERIES).map(({ topic, field, unit, messages, missing, outside_valid: outside = 0, unconverted, resets, isState, points, held, corrections, only_changes: onlyChanges }) => {
     const mayBeOmitted = onlyChanges && (points.length > 0 || held !== undefined || unconverted > 0); // an unchanged value still counts
     const lack = `${badPeriods({ corrections }).length ? "marked bad or " : ""}without ${field ? "this field" : "a number"}`;
-    const faults = told([[mayBeOmitted ? 0 : missing, lack], [unconverted, whyUnconverted({ isState, unit }, view)]]);
+    const faults = told([[mayBeOmitted ? 0 : missing - outside, lack], [outside, OUTSIDE_VALID], [unconverted, whyUnconverted({ isState, unit }, view)]], view);
     if (resets) faults.push(`${counted(resets, "counter reset")} assumed`);
     const name = isNamed ? `${[topic, field].filter(Boolean).join(" \u00b7 ")}: ` : "";
-    return name + [counted(messages, "message"), ...faults].join(", ");
+    return name + [withMark(counted(messages, "message"), decimalMarkOf(view)), ...faults].join(", ");
   });
   return series.length > 1 ? [...sentences, ...ofAll] : [[...sentences, ...ofAll].join(", ")];
 }
@@ -41,6 +42,13 @@ export function describe({ undated, future, series }, asked, isNamed, view) {
 export function damageIn(answers) {
   const most = Math.max(0, ...answers.map((answer) => answer?.damaged ?? 0));
   return most ? [`Readings may be missing: the history has ${counted(most, "damaged block")} for this range.`] : [];
+}
+
+// Returns what a download lacks of a series, such as "3 outside the field's `valid` range"; "" if nothing.
+export function leftOutOf(one, view) {
+  const unconverted = showsReadings(view) ? 0 : one.unconverted; // a download of readings has texts too
+  const faults = told([[one.outside_valid, OUTSIDE_VALID], [unconverted, whyUnconverted(one, view)]], view);
+  return [...faults, ...(badPeriods(one).length ? ["the readings that are marked bad"] : [])].join(", ");
 }
 
 export function whyEmpty(series, view) {
@@ -64,10 +72,11 @@ export function titleOf(series, view, ownTopic) {
 // Returns sentences about what the drawn series can't show by themselves.
 export function explain(series, view, range) {
   const zone = zoneOf(view);
+  const ofType = series.some(isDrawn) && adviceForType(series); // an empty chart has this advice in its place
   if (view.step) {
     const partial = partialStepsNote(series, zone);
-    return [partial && `${partial}${series[0].isTotal ? " Their bars are pale, and their values have a *." : ""}`];
+    return [ofType, partial && `${partial}${series[0].isTotal ? " Their bars are pale, and their values have a *." : ""}`];
   }
   const hints = series.filter((one) => mayLackOnlyChanges(one, range[1])).map(({ label }) => label);
-  return [...series.map(sharesNote), hints.length && `${hints.join(", ")}: a blank means a long time without a reading. ${ONLY_CHANGES}`, zone !== OWN_ZONE && `The chart's times are in ${zone}.`];
+  return [ofType, ...series.map(sharesNote), hints.length && `${hints.join(", ")}: a blank means a long time without a reading. ${ONLY_CHANGES}`, zone !== OWN_ZONE && `The chart's times are in ${zone}.`];
 }

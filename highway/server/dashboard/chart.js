@@ -2,7 +2,7 @@
 /* global uPlot */
 
 import { color, h, show } from "./dom.js";
-import { rate, tickLabels, time } from "./format.js";
+import { rate, stateName, tickLabels, time, withMark } from "./format.js";
 import { drawLanes } from "./lanes.js";
 import { drawBandLabels, drawBands, drawBarValues, drawLimits, drawPartialBars, within } from "./marks.js";
 import { bars } from "./shapes.js";
@@ -71,6 +71,16 @@ function shortPieces(plot, line) {
   return pieces.filter((piece) => piece.length && widthOf(piece) < DOT_PX).flat();
 }
 
+// Puts the tooltip above the pointer, within the chart's width and on the screen. It may cover the axes.
+function placeTip(box, { root, over }, left, top) {
+  box.style.maxWidth = `${root.clientWidth}px`;
+  const [whole, area] = [root, over].map((element) => element.getBoundingClientRect());
+  const lastLeft = Math.max(whole.left - area.left, area.width - box.offsetWidth);
+  const lastTop = innerHeight - area.top - box.offsetHeight;
+  box.style.left = `${Math.min(left + 10, lastLeft)}px`;
+  box.style.top = `${Math.max(-area.top, Math.min(lastTop, Math.max(0, top - box.offsetHeight - 6)))}px`;
+}
+
 function tip(colors, text) {
   const box = h("div", { class: "tip", hidden: true });
   return {
@@ -86,8 +96,7 @@ function tip(colors, text) {
         box.hidden = left < 0 || !rows.some(Boolean);
         if (box.hidden) return;
         show(box, rows);
-        box.style.left = `${Math.min(left + 10, plot.over.clientWidth - box.offsetWidth)}px`;
-        box.style.top = `${Math.max(0, top - box.offsetHeight - 6)}px`;
+        placeTip(box, plot, left, top);
       },
     },
   };
@@ -150,7 +159,7 @@ function stateLook({ states, zone }) {
   return {
     range: () => [-0.5, states.length - 0.5],
     timeText: (ms) => exactText(ms, zone),
-    axis: { space: LANE_LABEL_PX, incrs: [1, 2, 5, 10, 20, 50, 100, 200], values: (_, splits) => splits.map((lane) => label(states[lane])) },
+    axis: { space: LANE_LABEL_PX, incrs: [1, 2, 5, 10, 20, 50, 100, 200], values: (_, splits) => splits.map((lane) => label(stateName(states[lane]))) },
     series: () => ({ paths: () => null, points: { show: false } }),
   };
 }
@@ -166,10 +175,10 @@ export class Chart {
   // it is drawn as steps. `limits` are those of `drawLimits`. With `barSeconds`, each point is the bar of a step of that length.
   // `stepSeconds` is the length of the steps whose unknown time `set` gets.
   // With `states`, each value is the index of one of these texts. `directions` tells for each line whether only its points are drawn.
-  // Times are shown in `zone`.
-  constructor(box, { colors, labels, seconds = 0, format = rate, onZoom = null, holds = [], directions = [], limits = [], barSeconds = 0, stepSeconds = 0, states = null, zone = OWN_ZONE }) {
+  // Times are shown in `zone`, and numbers with the decimal `mark`.
+  constructor(box, { colors, labels, seconds = 0, format = rate, onZoom = null, holds = [], directions = [], limits = [], barSeconds = 0, stepSeconds = 0, states = null, zone = OWN_ZONE, mark = "." }) {
     this.box = box;
-    this.settings = { colors, labels, seconds, format, onZoom, holds, directions, limits, barSeconds, stepSeconds, states, zone };
+    this.settings = { colors, labels, seconds, format, onZoom, holds, directions, limits, barSeconds, stepSeconds, states, zone, mark };
     this.bands = [];
     this.corrections = [];
     this.details = [];
@@ -188,7 +197,7 @@ export class Chart {
 
   build() {
     if (this.plot) this.plot.destroy();
-    const { colors, seconds, onZoom, holds, barSeconds, stepSeconds, states, zone } = this.settings;
+    const { colors, seconds, onZoom, holds, barSeconds, stepSeconds, states, zone, mark } = this.settings;
     const look = lookOf(this.settings);
     const hasLines = !barSeconds && !states;
     const axis = { stroke: color("muted"), font: FONT, ticks: { show: false } };
@@ -220,7 +229,7 @@ export class Chart {
       scales: { x, y: { range } },
       axes: [
         { ...axis, grid: { show: false }, size: seconds ? 26 : 42, space: seconds ? 70 : 84, values: timeLabels(!seconds), ...look.timeAxis },
-        { ...axis, grid, size: labelWidth, values: (_, splits) => tickLabels(splits), ...look.axis },
+        { ...axis, grid, size: labelWidth, values: (_, splits) => tickLabels(splits).map((label) => withMark(label, mark)), ...look.axis },
       ],
       series: [{}, ...colors.map(color).map(look.series)],
       hooks: { drawClear: [drawBehind], draw: [(plot) => this.drawOver(plot)] },
@@ -230,11 +239,11 @@ export class Chart {
   }
 
   drawOver(plot) {
-    const { colors, limits, barSeconds, states } = this.settings;
+    const { colors, limits, barSeconds, states, mark } = this.settings;
     if (barSeconds) {
       const partial = this.details.map((line) => line.partial);
       drawPartialBars(plot, barSeconds, partial);
-      drawBarValues(plot, barSeconds, partial);
+      drawBarValues(plot, barSeconds, partial, mark);
     } else if (states) {
       drawLanes(plot, this.details[0]?.spans ?? [], colors[0]);
     } else {
@@ -245,12 +254,12 @@ export class Chart {
 
   // Returns the tooltip of a line's point at the second `at`, or "" for none. The pointer is at the second `pointerAt`.
   tipText(look, line, at, value, pointerAt) {
-    const { labels, format, zone } = this.settings;
+    const { labels, format, zone, mark } = this.settings;
     const { unknown, partial, since, shares } = this.details[line] ?? {};
-    if (shares) return sharesTip(shares, pointerAt * 1000, zone);
+    if (shares) return sharesTip(shares, pointerAt * 1000, zone, mark);
     if (!isPoint(value)) return "";
     const when = since?.has(at) ? `since ${look.timeText(since.get(at))}` : look.timeText(Math.round(at * 1000));
-    const remarks = [partial?.has(at) && "partial step", unknown?.has(at) && unknownText(unknown.get(at).ms)];
+    const remarks = [partial?.has(at) && "partial step", unknown?.has(at) && unknownText(unknown.get(at).ms, mark)];
     return [`${when}   ${labels[line]}: ${format(value)}`, ...remarks].filter(Boolean).join(", ");
   }
 

@@ -2,6 +2,7 @@
 // Both include all series and points, even those that the chart omits.
 
 import { get, withQuery } from "./api.js";
+import { leftOutOf } from "./captions.js";
 import { nowMs } from "./clock.js";
 import { download, toCsv, toTable } from "./csv.js";
 import { h, put } from "./dom.js";
@@ -14,7 +15,7 @@ import { aggregateName } from "./steps.js";
 import { decimalMarkOf, localText } from "./zone.js";
 
 const DAY_MS = 86_400_000;
-const MAX_NAMED = 10; // series that the note about resets lists
+const MAX_NAMED = 10; // series that a note lists
 const DECIMAL_MARKS = [[".", "point: 1.5"], [",", "comma: 1,5"]];
 
 // Returns the table's columns. Wildcard matches without the field are omitted; an explicitly named topic is always
@@ -22,7 +23,7 @@ const DECIMAL_MARKS = [[".", "point: 1.5"], [",", "comma: 1,5"]];
 function columnsOf({ view, series }) {
   const isFirst = ({ topic, field }, at) => view.series.findIndex((one) => one.topic === topic && one.field === field) === at;
   const lacksColumn = ({ topic }) => !hasWildcard(topic) && !series.some((one) => one.topic === topic);
-  const belongs = (one) => one.points.length > 0 || one.unknown_ms > 0 || one.missing < one.messages || view.series.some(({ topic }) => topic === one.topic);
+  const belongs = (one) => isDrawn(one) || one.missing < one.messages || view.series.some(({ topic }) => topic === one.topic);
   return [...series.filter(belongs), ...view.series.filter(isFirst).filter(lacksColumn).map((one) => ({ ...one, points: [] }))];
 }
 
@@ -43,9 +44,17 @@ function resetsNote(series) {
   return `The downloaded totals assume counter resets: ${named.join(", ")}. If a drop was a faulty reading, its total is too high.`;
 }
 
+// Names the series whose readings aren't all in the file.
+function leftOutNote(series, view) {
+  const affected = series.filter((one) => leftOutOf(one, view));
+  const named = affected.slice(0, MAX_NAMED).map((one) => `${one.topic} \u00b7 ${one.field}: ${leftOutOf(one, view)}`);
+  if (affected.length > MAX_NAMED) named.push(`and some in ${number(affected.length - MAX_NAMED)} more series`);
+  return affected.length ? `Left out, as in the chart: ${named.join("; ")}.` : "";
+}
+
 export class Downloads {
-  // `loadAll` returns {view, series, zone, stepMs, fromMs, untilMs, warning}. `fail` gets an error, and `changeDecimal`
-  // the view's new `decimal`. Insert `element` and `note`.
+  // `loadAll(isTable)` returns {view, series, zone, stepMs, fromMs, untilMs, warning}. `fail` gets an error, and
+  // `changeDecimal` the view's new `decimal`. Insert `element` and `note`.
   constructor(loadAll, fail, changeDecimal) {
     this.loadAll = loadAll;
     this.fail = fail;
@@ -56,7 +65,7 @@ export class Downloads {
     this.element = h("div", { class: "controls downloads" },
       h("label", {}, "Decimal", this.mark),
       button("Download table", "A row for each step, a column for each sensor", () => this.saveTable()),
-      button("Download CSV", "A row for each value, for programs", () => this.saveList()));
+      button("Download CSV", "A row for each value", () => this.saveList()));
   }
 
   setView(view) {
@@ -75,27 +84,27 @@ export class Downloads {
     this.isSaving = false;
   }
 
-  async load(label, hasContent = ({ points }) => points.length > 0) {
-    const found = await this.loadAll();
+  async load(label, isTable = false) {
+    const found = await this.loadAll(isTable);
     const { series, stepMs, zone } = found;
-    const notes = [found.warning, resetsNote(series), partialStepsNote(series, zone), partialTotalsNote(series, stepMs, zone)];
+    const notes = [found.warning, leftOutNote(series, found.view), resetsNote(series), partialStepsNote(series, zone), partialTotalsNote(series, stepMs, zone)];
     put(this.note, notes.filter(Boolean).join(" "));
-    if (series.some(hasContent)) return found;
+    if (series.some((one) => (isTable ? isDrawn(one) : one.points.length > 0))) return found;
     throw new Error(adviceForText(series, found.view) || `${label} needs readings. Choose a range that has some.`);
   }
 
   async saveList() {
     const { view, series, zone } = await this.load("Download CSV");
-    download(view.series[0].topic, toCsv(series, view.step ? aggregateName(view) : "value", zone));
+    download(view.series[0].topic, toCsv(series, view.step ? aggregateName(view) : "value", zone, this.mark.value));
   }
 
   async saveTable() {
     if (!this.hasSteps) throw new Error("Download table needs a step for its rows. Choose one under Step, such as 1 day.");
-    const found = await this.load("Download table", isDrawn);
-    const { view, zone, stepMs } = found;
+    const found = await this.load("Download table", true);
+    const { view, zone, stepMs, fromMs, untilMs } = found;
     const rows = await rowsOf(found);
     const hasWholeDays = stepMs % DAY_MS === 0 && !view.day_start;
-    const form = { aggregate: aggregateName(view), timeZone: zone, hasWholeDays, decimalMark: this.mark.value };
+    const form = { aggregate: aggregateName(view), range: [fromMs, untilMs], timeZone: zone, hasWholeDays, decimalMark: this.mark.value };
     const firstDay = localText(rows[0], zone).slice(0, 10);
     download(`${firstDay} ${view.series[0].topic} ${form.aggregate}`, toTable(columnsOf(found), rows, form));
   }

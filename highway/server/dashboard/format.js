@@ -49,6 +49,13 @@ export function reading(value) {
   return value.toLocaleString("en-US", magnitude >= 1e5 ? { maximumFractionDigits: 3 } : { maximumSignificantDigits: 8 });
 }
 
+// Rewrites a formatted number for a chart's decimal mark. With a comma, a narrow space groups the digits, because the
+// rest of the page has decimal points, beside which 4.380 would be ambiguous.
+export const withMark = (text, mark) => (mark === "," ? text.replaceAll(",", "\u202f").replaceAll(".", ",") : text);
+
+// An empty text is a state too, such as that of a fault that has cleared.
+export const stateName = (text) => (text === "" ? "(empty)" : text);
+
 export const isTemperature = (unit) => unit === "°C" || unit === "°F";
 
 const MAX_EXTRA_DIGITS = 15;

@@ -2,6 +2,7 @@
 
 import { nowMs } from "./clock.js";
 import { badPeriods } from "./corrections.js";
+import { fieldName } from "./format.js";
 import { outages, outagesOf } from "./outages.js";
 
 const DAY_MS = 86_400_000;
@@ -9,8 +10,18 @@ const DAY_MS = 86_400_000;
 // Whether a view shows actual values. Only those can be held until the next point; a step's mean can't.
 export const showsReadings = ({ step, aggregate }) => !step || aggregate === "last";
 
-// Returns advice if the view applies a numeric aggregate to a text field; otherwise "".
+// Returns advice if a field is configured as a number, as `fields: [contact]` does, but sends states; otherwise "".
+export function adviceForType(series) {
+  const { field, fitting_type: type } = series.find((one) => one.fitting_type) ?? {};
+  if (!type) return "";
+  const sent = type === "boolean" ? "values such as true or ON" : "text";
+  return `The field ${fieldName(field)} is configured as a number, but has ${sent}. To chart its states, give it \`type: ${type}\` under \`fields\` in its topic entry.`;
+}
+
+// Returns advice if the view needs numbers of a text field; otherwise "".
 export function adviceForText(series, view) {
+  const ofType = adviceForType(series);
+  if (ofType) return ofType;
   const hidesText = !showsReadings(view) && series.some(({ unconverted }) => unconverted);
   if (!hidesText) return "";
   if (view.aggregate === "hours") return 'For the hours of a text field, enter a state under "While value equals", such as RUN.';
@@ -48,11 +59,14 @@ export async function withHeldValues({ from_ms: fromMs, series }, ask) {
   const unheld = known.filter((one) => one.isState && !one.only_changes && one.points[0].time < fromMs);
   const unchanged = [...held.values(), ...unheld]
     .filter(({ topic }) => !series.some((one) => one.topic === topic))
-    .map((one) => ({ ...one, points: [], messages: 0, missing: 0, unconverted: 0, corrections: [], all_corrected: false }));
+    .map((one) => ({ ...one, points: [], messages: 0, missing: 0, outside_valid: 0, unconverted: 0, corrections: [], all_corrected: false }));
   return [...series, ...unchanged].map((one) => {
     const before = held.get(one.topic);
-    const isSameField = before?.field === one.field && before.isState === one.isState && before.unit === one.unit;
-    return isSameField ? { ...one, held: before.points[0].value, heldMs: before.points[0].time } : one;
+    if (before?.field !== one.field || before.unit !== one.unit) return one;
+    const { isState, last, points: [{ value, time }] } = before;
+    // Messages that omit the field, such as a Last Will, don't show whether it has states or numbers.
+    const ofOmitted = isState && one.messages > 0 && one.missing === one.messages && { isState, last, limits: {} };
+    return ofOmitted || isState === one.isState ? { ...one, ...ofOmitted, held: value, heldMs: time } : one;
   });
 }
 
@@ -93,12 +107,25 @@ export function withGaps(answer, ask, stepCount) {
     if (!one.only_changes) return one;
     const [firstMs, lastMs] = knownRange(one, answer);
     if (!(firstMs < lastMs)) return one;
-    const equals = one.isState ? one.points[0]?.value ?? one.held : ""; // a text is valid only if it is compared; with what doesn't matter
+    const equals = one.isState ? (one.points[0]?.value ?? one.held) || "any" : ""; // a text is valid only if it is compared; with what doesn't matter
     const hours = await askHours(one, [firstMs, lastMs], ask, stepCount, { equals });
     const { unknown = [], corrections, all_corrected: isAll } = hours.series[0] ?? {};
     const ofUnchanged = !one.messages && { corrections, all_corrected: isAll }; // the range's own answer had no such series
     return { ...one, ...ofUnchanged, gaps: gapsOf(unknown, firstMs, lastMs) };
   }));
+}
+
+// Returns the published `points` of a table's column, and the held value for each other step in which the chart has a
+// line. `starts` are those of the steps. `heldPoint` is the published form of `held`.
+export function heldSteps(one, starts, [firstMs, lastMs]) {
+  const own = new Map(one.points.map((point) => [point.time, point]));
+  const blanks = [...(one.gaps ?? []), ...badPeriods(one), { fromMs: Math.min(lastMs, nowMs()), untilMs: Infinity }];
+  let newest = one.heldPoint;
+  return starts.flatMap((time, at) => {
+    newest = own.get(time) ?? newest;
+    const isBlank = ({ fromMs, untilMs }) => fromMs <= Math.max(time, firstMs) && (starts[at + 1] ?? lastMs) <= untilMs;
+    return newest && (own.has(time) || !blanks.some(isBlank)) ? [{ ...newest, time }] : [];
+  });
 }
 
 // Returns the points of a held line from `firstMs` to `lastMs`, with a null value in each of its gaps. The gaps are only

@@ -1,7 +1,8 @@
 // What a chart draws beside its lines: the limits of alarms, a band for each alarm and correction, and the values of bars.
 
 import { color } from "./dom.js";
-import { barEdges, barRectangle } from "./shapes.js";
+import { withMark } from "./format.js";
+import { barEdges, barRectangles } from "./shapes.js";
 import { hatching } from "./unknown.js";
 
 const FONT_PX = 12;
@@ -81,18 +82,18 @@ export function drawPartialBars(plot, stepSeconds, partial) {
   within(plot, (canvas) => {
     Object.assign(canvas, { fillStyle: color("surface"), globalAlpha: PARTIAL_OPACITY });
     partial.forEach((starts, place) => {
-      for (const start of starts) canvas.fillRect(...barRectangle(plot, stepSeconds, place, plot.data[0].indexOf(start)));
+      for (const rectangle of barRectangles(plot, stepSeconds, place, (start) => starts.has(start))) canvas.fillRect(...rectangle);
     });
   });
 }
 
 // Returns {text, middle, top} of each bar, in the pixels of the canvas.
-function barLabels(plot, stepSeconds, partial) {
+function barLabels(plot, stepSeconds, partial, mark) {
   const [times, ...lines] = plot.data;
   return lines.flatMap((values, place) => values.flatMap((value, at) => {
     if (typeof value !== "number") return [];
     const [left, right] = barEdges(times[at], stepSeconds, place, lines.length);
-    const text = `${BAR_VALUE.format(value)}${partial[place].has(times[at]) ? "*" : ""}`;
+    const text = `${withMark(BAR_VALUE.format(value), mark)}${partial[place].has(times[at]) ? "*" : ""}`;
     return { text, middle: plot.valToPos((left + right) / 2, "x", true), top: plot.valToPos(Math.max(0, value), "y", true) };
   }));
 }
@@ -105,11 +106,11 @@ function barPitch(plot, stepSeconds) {
 }
 
 // Writes each bar's value above it, because a phone has no pointer for the tooltip. On narrow bars, the values stand upright.
-export function drawBarValues(plot, stepSeconds, partial) {
+export function drawBarValues(plot, stepSeconds, partial, mark) {
   within(plot, (canvas, { top: ceiling }, ratio) => {
     const pitch = barPitch(plot, stepSeconds);
     if (!(pitch >= LEAST_FONT_PX * ratio)) return; // a chart without data has no scale
-    const labels = barLabels(plot, stepSeconds, partial);
+    const labels = barLabels(plot, stepSeconds, partial, mark);
     const fontPx = Math.min(FONT_PX * ratio, pitch);
     canvas.font = `${fontPx}px system-ui, sans-serif`;
     const isUpright = labels.some(({ text }) => canvas.measureText(text).width > pitch - HALO_PX * ratio);

@@ -5,7 +5,7 @@ import { Chart } from "./chart.js";
 import { nowMs } from "./clock.js";
 import { badPeriods, correctionBands, crossesBad } from "./corrections.js";
 import { h, put, show } from "./dom.js";
-import { fieldName, isTemperature, reading, rounded, roundedText } from "./format.js";
+import { fieldName, isTemperature, reading, rounded, roundedText, stateName, withMark } from "./format.js";
 import { heldPoints } from "./held.js";
 import { spansOf } from "./lanes.js";
 import { BAR_VALUE } from "./marks.js";
@@ -81,8 +81,8 @@ function panelKey({ isState, color, unit, field }) {
 
 // The limits of the series of a panel, each once.
 function limitsOf(group) {
-  const all = group.flatMap(({ limits, unit }) => Object.entries(limits).map(([side, value]) => (
-    { side, value, label: ["alarm", side, rounded(value), unit].filter(Boolean).join(" ") })));
+  const all = group.flatMap(({ limits, unit, mark }) => Object.entries(limits).map(([side, value]) => (
+    { side, value, label: ["alarm", side, withMark(rounded(value), mark), unit].filter(Boolean).join(" ") })));
   return [...new Map(all.map((limit) => [limit.label, limit])).values()];
 }
 
@@ -94,21 +94,23 @@ function bandsOf(group, alarms) {
 }
 
 // Returns the function that formats the value under the pointer.
-function tipFormat(unit, limits) {
+function tipFormat({ unit, isHours, mark }, limits, states) {
+  if (states) return (lane) => stateName(states[lane]);
   const thresholds = limits.map(({ value }) => value);
-  return isTemperature(unit) ? (value) => rounded(value, { unit, thresholds }) : reading;
+  const format = isTemperature(unit) ? (value) => rounded(value, { unit, thresholds }) : reading;
+  return (value) => withMark(isHours ? BAR_VALUE.format(value) : format(value), mark);
 }
 
-function totalOf({ points }, isPartial) {
+function totalOf({ points, mark }, isPartial) {
   const total = points.reduce((sum, { value }) => sum + value, 0);
   return [
     isPartial ? h("span", { class: "warned" }, "partial total") : h("span", { class: "muted" }, "total"),
-    h("b", { class: "total", title: "The sum of the bars" }, points.length ? BAR_VALUE.format(total) : "\u2013"),
+    h("b", { class: "total", title: "The sum of the bars" }, points.length ? withMark(BAR_VALUE.format(total), mark) : "\u2013"),
   ];
 }
 
-function lastValueOf({ last, unit, limits, isState }, isFirst) {
-  const text = isState ? last : roundedText(last ?? "", { unit, thresholds: Object.values(limits) });
+function lastValueOf({ last, unit, limits, isState, mark }, isFirst) {
+  const text = isState ? stateName(last) : withMark(roundedText(last ?? "", { unit, thresholds: Object.values(limits) }), mark);
   return h("b", { id: isFirst ? "last-value" : null, title: "The last reading in this range" }, text);
 }
 
@@ -165,7 +167,7 @@ export class Panels {
 
   // Makes new charts only if the series have changed, so that a refresh doesn't interrupt the pointer.
   arrange(groups, stepMs, zone) {
-    const layout = JSON.stringify(groups.map((group) => group.map((one) => [one.color, one.label, one.only_changes, one.circular, one.limits, one.isTotal, stepMs, zone, statesOf(one)])));
+    const layout = JSON.stringify(groups.map((group) => group.map((one) => [one.color, one.label, one.only_changes, one.circular, one.limits, one.isTotal, one.isHours, one.mark, stepMs, zone, statesOf(one)])));
     if (layout === this.layout) return;
     this.close();
     this.layout = layout;
@@ -182,7 +184,7 @@ export class Panels {
       const onZoom = (first, last) => this.onZoom(first * 1000, last * 1000);
       const [colors, holds] = [group.map(({ color }) => color), group.map((one) => one.only_changes)];
       const directions = group.map(({ circular }) => circular);
-      return { legend, chart: new Chart(box, { colors, labels: group.map(({ label }) => label), holds, directions, limits, barSeconds, stepSeconds: stepMs / 1000, states, format: states ? (lane) => states[lane] : tipFormat(group[0].unit, limits), onZoom, zone }) };
+      return { legend, chart: new Chart(box, { colors, labels: group.map(({ label }) => label), holds, directions, limits, barSeconds, stepSeconds: stepMs / 1000, states, format: tipFormat(group[0], limits, states), onZoom, zone, mark: group[0].mark }) };
     });
   }
 

@@ -6,7 +6,7 @@ import { isCounted } from "./period.js";
 
 const MAX_VALUES = 5_000_000; // about 500 MB in the browser, and five times what a spreadsheet opens
 const ATTEMPTS = 3;
-const TOO_MANY = `The download would have more than ${number(MAX_VALUES)} rows. Choose a shorter range, or use \`highway query\`.`;
+const TOO_MANY = `The download would have more than ${number(MAX_VALUES)} rows. Choose a shorter range, a longer step or fewer sensors.`;
 const INCOMPLETE = "The download was interrupted, so nothing was saved. Try again.";
 
 // Returns {byTopic, count, damaged} with the values of the wanted `topics`, or null if the broker asks for a new attempt.
@@ -48,6 +48,14 @@ function lastOfSteps(values) {
     if (value.text === undefined || last.get(value.step)?.number === undefined) last.set(value.step, value);
   }
   return [...last.values()].map((value) => ({ ...value, time: value.step }));
+}
+
+// Returns a series of `withHeldValues` with `heldPoint`: its `held` value as it was published.
+export async function withHeldPoint(one, signal) {
+  if (one.held === undefined) return one;
+  const { topic, field, heldMs } = one;
+  const { byTopic } = await load({ topic, field, from: `@${heldMs}`, until: `@${heldMs + 1}` }, [topic], MAX_VALUES, signal);
+  return { ...one, heldPoint: lastOfSteps(byTopic.get(topic))[0] };
 }
 
 // Returns the broker's `answers` for the series of a view, with published values as their points: {time, number} or

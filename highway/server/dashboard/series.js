@@ -61,8 +61,9 @@ export class SeriesControls {
   }
 
   // Keeps the elements of existing rows, and with them the focus.
-  setView({ series }) {
+  setView({ series, equals }) {
     this.series = series;
+    this.countsState = Boolean(equals);
     while (this.rows.length > series.length) this.rows.pop().element.remove();
     while (this.rows.length < series.length) this.addRow(this.rows.length);
     series.forEach(({ topic, field }, at) => {
@@ -127,7 +128,8 @@ export class SeriesControls {
     this.list.append(element);
   }
 
-  // Adds a series for the last row's topic, with a field that isn't charted yet if there is one.
+  // Adds a series for the last row's topic, with a field that isn't charted yet if there is one. While the hours of a
+  // state are counted, the field stays, because the state belongs to it.
   addOne() {
     if (this.series.length >= MAX_SERIES) {
       this.fail(`A chart has at most ${MAX_SERIES} series. Remove one first.`);
@@ -136,7 +138,7 @@ export class SeriesControls {
     const { topic, field } = this.series.at(-1);
     const offered = [...this.rows.at(-1).field.options].map(({ value }) => value);
     const unused = offered.find((name) => !this.series.some((one) => one.topic === topic && one.field === name));
-    this.change([...this.series, { topic, field: unused ?? field }]);
+    this.change([...this.series, { topic, field: this.countsState ? field : unused ?? field }]);
     this.rows.at(-1).origin = PROPOSED;
     this.rows.at(-1).topic.focus();
   }

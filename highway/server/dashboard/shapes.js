@@ -11,7 +11,7 @@ export function barEdges(start, stepSeconds, place, count) {
 }
 
 // Returns [left, top, width, height] of a bar, in the pixels of the canvas. `at` is the index of its step.
-export function barRectangle(plot, stepSeconds, place, at) {
+function barRectangle(plot, stepSeconds, place, at) {
   const [times, ...lines] = plot.data;
   const value = lines[place][at];
   const [left, right] = barEdges(times[at], stepSeconds, place, lines.length).map((second) => plot.valToPos(second, "x", true));
@@ -23,13 +23,36 @@ export function barRectangle(plot, stepSeconds, place, at) {
   return [Math.min(left, lastLeft), low - height, width, height];
 }
 
+// Joins the rectangles, each [left, top, width, height], that are at most a pixel wide and share a column of pixels.
+// A canvas needs many seconds to fill 100,000 of them.
+export function inColumns(rectangles) {
+  const wide = [];
+  const columns = new Map(); // left -> [top, bottom]
+  for (const rectangle of rectangles) {
+    const [left, top, width, height] = rectangle;
+    if (width > devicePixelRatio) {
+      wide.push(rectangle);
+      continue;
+    }
+    const column = Math.floor(left);
+    const [highest, lowest] = columns.get(column) ?? [Infinity, -Infinity];
+    columns.set(column, [Math.min(highest, top), Math.max(lowest, top + height)]);
+  }
+  return [...wide, ...[...columns].map(([left, [top, bottom]]) => [left, top, devicePixelRatio, bottom - top])];
+}
+
+// Returns the rectangles to fill for the bars of a series whose first second passes `isWanted`.
+export function barRectangles(plot, stepSeconds, place, isWanted = () => true) {
+  const [times, values] = [plot.data[0], plot.data[place + 1]];
+  const steps = [...values.keys()].filter((at) => typeof values[at] === "number" && isWanted(times[at]));
+  return inColumns(steps.map((at) => barRectangle(plot, stepSeconds, place, at)));
+}
+
 // Returns the `paths` of a uPlot series with a bar in each step.
 export function bars(stepSeconds) {
   return (plot, line) => {
     const fill = new Path2D();
-    plot.data[line].forEach((value, at) => {
-      if (typeof value === "number") fill.rect(...barRectangle(plot, stepSeconds, line - 1, at));
-    });
+    for (const rectangle of barRectangles(plot, stepSeconds, line - 1)) fill.rect(...rectangle);
     const clip = new Path2D();
     clip.rect(plot.bbox.left, plot.bbox.top, plot.bbox.width, plot.bbox.height);
     return { fill, clip };

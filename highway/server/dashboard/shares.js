@@ -1,5 +1,6 @@
 // For how long a text or boolean field had each state. Downsampled states can't tell that, so the broker is asked.
 
+import { stateName, withMark } from "./format.js";
 import { askHours, knownRange } from "./held.js";
 import { isThinned, outagesOf } from "./outages.js";
 import { inHours } from "./unknown.js";
@@ -66,23 +67,23 @@ function durationText(ms) {
 }
 
 // Such as ["closed 714 h (99.2%)", "open 6 h (0.8%)"]. The percentages are of the known time.
-function sharesTexts(shares) {
+function sharesTexts(shares, mark) {
   const totals = totalsOf(shares);
   const knownMs = totals.reduce((sum, [, ms]) => sum + ms, 0);
-  return totals.map(([text, ms]) => `${text} ${durationText(ms)} (${percent(ms / knownMs)})`);
+  return totals.map(([text, ms]) => `${stateName(text)} ${withMark(`${durationText(ms)} (${percent(ms / knownMs)})`, mark)}`);
 }
 
 // Returns the tooltip for the step at a time, with a line for each state; "" if nothing is known of that step.
-export function sharesTip(shares, atMs, zone) {
+export function sharesTip(shares, atMs, zone, mark) {
   const within = shares.filter(({ fromMs, untilMs }) => fromMs <= atMs && atMs < untilMs);
   if (!within.length) return "";
-  return [`${shortText(within[0].fromMs, zone)} to ${shortText(within[0].untilMs, zone)}`, ...sharesTexts(within)].join("\n");
+  return [`${shortText(within[0].fromMs, zone)} to ${shortText(within[0].untilMs, zone)}`, ...sharesTexts(within, mark)].join("\n");
 }
 
 // Returns a sentence for a downsampled series whose line or lanes don't show how long each value held; otherwise "".
 export function sharesNote(one) {
-  const { label, shares } = one;
-  if (shares) return `${label}: ${sharesTexts(shares).join(", ")}. Where changes are too close to draw, a lane is filled to its state's share of the time.`;
+  const { label, shares, mark } = one;
+  if (shares) return `${label}: ${sharesTexts(shares, mark).join(", ")}. Where changes are too close to draw, a lane is filled to its state's share of the time.`;
   const advice = 'Zoom in, or set "Of each step" to hours.';
   if (one.lacksShares) return `${label}: the states' shares of the time could not be loaded, so short states look too long. ${advice}`;
   const hidesDurations = one.only_changes && !one.isState && isThinned(one);

@@ -1,8 +1,8 @@
 // The time for which the value of a report's series is unknown. The broker tells it for series of held values.
 
 import { color, h } from "./dom.js";
-import { number } from "./format.js";
-import { barEdges } from "./shapes.js";
+import { number, withMark } from "./format.js";
+import { barEdges, inColumns } from "./shapes.js";
 
 const HOUR_MS = 3_600_000;
 const HATCH_PX = 6;
@@ -13,12 +13,12 @@ const STRIPS_SHARE = 0.4; // of the chart's height, for the strips of all series
 export const inHours = (ms) => ms / HOUR_MS;
 
 // Such as "5.2 h unknown". A short time has a smaller unit, so that it isn't rounded to 0.
-export function unknownText(ms) {
-  if (ms >= HOUR_MS / 10) return `${inHours(ms).toLocaleString("en-US", { maximumFractionDigits: 2 })} h unknown`;
+export function unknownText(ms, mark) {
+  if (ms >= HOUR_MS / 10) return `${withMark(inHours(ms).toLocaleString("en-US", { maximumFractionDigits: 2 }), mark)} h unknown`;
   return `${number(Math.ceil(ms / 1000))} s unknown`;
 }
 
-export const unknownEntry = ({ unknown_ms: ms, color: name }) => h("span", { class: "unknown" }, h("i", { class: `swatch hatched ${name}` }), unknownText(ms));
+export const unknownEntry = ({ unknown_ms: ms, color: name, mark }) => h("span", { class: "unknown" }, h("i", { class: `swatch hatched ${name}` }), unknownText(ms, mark));
 
 // Returns a Map from the first second of each step that has unknown time to {ms, value}. Without a point, `value` is 0.
 export function unknownSteps({ points, unknown = [] }) {
@@ -51,12 +51,13 @@ export function drawUnknown(plot, lines, { colors, stepSeconds, hasBars }) {
     if (!steps.size) return;
     canvas.fillStyle = hatching(canvas, colors[place]);
     const floor = bbox.top + bbox.height - place * strip;
-    for (const [start, { ms, value }] of steps) {
+    const rectangles = [...steps].map(([start, { ms, value }]) => {
       const edges = hasBars ? barEdges(start, stepSeconds, place, lines.length) : [start, start + stepSeconds];
       const [left, right] = edges.map((second) => plot.valToPos(second, "x", true));
       const bottom = hasBars ? heightOf(value) : floor;
       const top = hasBars ? heightOf(value + inHours(ms)) : floor - (strip * ms) / (1000 * stepSeconds);
-      canvas.fillRect(left, top, right - left, bottom - top);
-    }
+      return [left, top, right - left, bottom - top];
+    });
+    for (const rectangle of inColumns(rectangles)) canvas.fillRect(...rectangle);
   });
 }

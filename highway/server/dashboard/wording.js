@@ -19,6 +19,8 @@ const RULES = [
   [/(?<=use a longer step, )fewer points, /, ""],
   [/, or add `time_field=[^;]*/, ""],
   [/; or `hold=false`$/, ""],
+  [/; or `highway query`$/, ""],
+  [/; ask for `max`$/, '; set "Of each step" to max'],
   [/; `highway [a-z ]+` (?:shows all|lists the waiting messages)$/, ""],
 ];
 

@@ -28,7 +28,7 @@ export const zoneOf = (view) => (isKnownZone(view.time_zone) ? view.time_zone : 
 
 export const decimalMarkOf = (view) => ((view.decimal || OWN_DECIMAL) === "comma" ? "," : ".");
 
-// Returns a view that names what it would otherwise take from the browser. Only a view with steps has a table.
+// Returns a view that names what it would otherwise take from the browser. The decimal mark is part of a report, which has steps.
 export function pinned(view) {
   return { ...view, time_zone: view.time_zone || OWN_ZONE, decimal: view.decimal || (view.step && OWN_DECIMAL) };
 }

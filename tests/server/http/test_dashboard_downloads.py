@@ -137,13 +137,13 @@ def test_a_chosen_decimal_mark_is_in_the_link(chicago):
 def test_a_sensor_that_two_series_select_is_there_once(berlin):
     chart(berlin, "from=earliest&topic=hall/north/air&field=temp&topic=hall/%2B/air&field=temp")
     expect(berlin.locator(".legend > span")).to_have_text(["hall/north/air · temp21", "hall/south/air · temp18"])
-    assert [row[4] for row in download_rows(berlin, "Download CSV")[1:]] == ["20", "21", "18"]
+    assert [row[4] for row in download_rows(berlin, "Download CSV", ";")[1:]] == ["20", "21", "18"]
 
 
 def test_a_download_of_the_last_messages_counts_them_as_the_chart_does(berlin):
     chart(berlin, "from=-26&topic=meter/b&field=kwh&topic=meter/%2B&field=kwh")
     expect(berlin.locator("#plot-note")).to_contain_text("meter/a · kwh: 2 messages")
-    assert [row[2] for row in download_rows(berlin, "Download CSV")[1:]] == ["meter/b"] * 24 + ["meter/a"] * 2
+    assert [row[2] for row in download_rows(berlin, "Download CSV", ";")[1:]] == ["meter/b"] * 24 + ["meter/a"] * 2
 
 
 @pytest.mark.parametrize("chooses", [True, False])
@@ -154,7 +154,7 @@ def test_the_field_stays_when_a_topic_is_typed(berlin, chooses):
         drawn(berlin).get_by_label("Field of series 2").select_option("kwh")
     drawn(berlin).get_by_label("Topic of series 2").fill("meter/b")
     berlin.keyboard.press("Enter")
-    expect(berlin.locator(".legend .total")).to_have_text(["2.4", "48"])
+    expect(berlin.locator(".legend .total")).to_have_text(["2,4", "48"])
     berlin.get_by_label("Topic of series 1").fill("hall/north/air")  # it has no kwh, which nobody chose for it
     berlin.keyboard.press("Enter")
     expect(berlin.locator(".legend .total")).to_have_text(["41", "48"])
@@ -175,7 +175,7 @@ def test_a_table_keeps_booleans_and_last_numbers_as_numbers(berlin):
     chart(berlin, "from=earliest&step=1d&aggregate=last&topic=switch&topic=flaky&topic=codes")
     assert download_rows(berlin, "Download table", ";")[1:] == [["2025-09-01", "0", "21,5", "0"]]
     chart(berlin, "from=earliest&topic=switch&topic=flaky")
-    assert [row[4] for row in download_rows(berlin, "Download CSV")[1:]] == ["1", "0", "21.5", "unavailable"]
+    assert [row[4] for row in download_rows(berlin, "Download CSV", ";")[1:]] == ["1", "0", "21,5", "unavailable"]
 
 
 @pytest.mark.weekly
@@ -186,7 +186,7 @@ def test_a_week_of_readings_every_two_seconds_has_every_row(broker, berlin):
     publish_all(broker.port, "fast", [json.dumps({"rows": rows}).encode() for rows in batches])
     berlin.set_default_timeout(5 * PATIENCE_S * 1000)  # a busy machine needs over a minute for this download
     chart(berlin, "from=earliest&topic=fast&field=v")
-    assert [int(row[4]) for row in download_rows(berlin, "Download CSV")[1:]] == list(range(count))
+    assert [int(row[4]) for row in download_rows(berlin, "Download CSV", ";")[1:]] == list(range(count))
 
 
 def test_an_interrupted_download_saves_nothing(berlin):
