@@ -20,6 +20,7 @@ TEXT, DATED = {"type": "text"}, {"time_field": "ts"}
 TOPICS = [
     {"topic": "press/+", "log": "press", "only_changes": True, "fields": {"state": TEXT, "fault": TEXT}, **DATED},
     {"topic": "door/listed", "log": "listed", "fields": ["contact"], **DATED},
+    {"topic": "door/edited", "log": "edited", "fields": ["contact"], **DATED},
     {"topic": "door/words", "log": "words", "fields": ["contact"], **DATED},
     {"topic": "door/typed", "log": "typed", "fields": {"contact": {"type": "boolean"}}, **DATED},
     {"topic": "probe", "log": "probe", "fields": {"temp": {"valid": [-40, 80]}}, **DATED},
@@ -263,6 +264,17 @@ def test_a_door_that_is_listed_as_a_number_gets_its_type_as_advice(page, steps):
     chart(page, f"topic=door/typed&topic=door/words{steps}")
     expect(page.locator(".plot")).to_have_count(1)
     expect(page.locator("#plot-note")).to_contain_text("`type: text`")
+
+
+def test_the_advised_type_charts_what_a_door_has_already_sent(broker, get, page, http_port):
+    publish(broker, "door/edited", READINGS["door/listed"])
+    assert "`type: boolean`" in chart(page, "topic=door/edited").locator("#plot").inner_text()
+    typed = {"fields": {"contact": {"type": "boolean"}}}
+    topics = [entry | typed if entry["log"] == "edited" else entry for entry in TOPICS]
+    broker.write_config({"topics": topics, "http": {"port": http_port}})
+    assert get("/api/v1/reload", method="POST").status == 200
+    page.reload()
+    expect(page.locator("#last-value")).to_have_text("false")
 
 
 def test_the_tooltip_of_several_sensors_stays_on_a_phones_screen(page):
