@@ -13,8 +13,10 @@ const MIN_OUTAGE_MS = 1000; // shorter pauses are network jitter within a burst
 // With no other pause to compare it with, any pause above the minimum is an outage.
 export function outages(times, leastMs = 0) {
   const pauses = times.slice(1).map((time, at) => time - times[at]);
+  // No usual pause is below the shortest one, which spares a regular sensor the sorting for each of its points.
+  const shortestMs = pauses.length > 1 ? pauses.reduce((one, other) => Math.min(one, other)) : 0;
   const isOutage = (pause, at) => {
-    if (pause <= Math.max(MIN_OUTAGE_MS, leastMs)) return false;
+    if (pause <= Math.max(MIN_OUTAGE_MS, leastMs, USUAL_PAUSES * shortestMs)) return false;
     const around = [...pauses.slice(Math.max(0, at - NEIGHBOURS), at), ...pauses.slice(at + 1, at + 1 + NEIGHBOURS)];
     const sorted = around.sort((one, other) => one - other);
     const usual = sorted[Math.floor(USUAL_SHARE * (sorted.length - 1))] ?? 0;

@@ -57,6 +57,7 @@ function statesOf({ isState, points, held, shares = [] }) {
 function stepsOf(one) {
   const { points, unknown = [] } = one;
   const breaks = one.isTotal ? [] : badPeriods(one).map(({ fromMs }) => fromMs + 1);
+  if (!unknown.length && !breaks.length) return [points.map(({ time }) => time / 1000), points.map(({ value }) => value)];
   const values = new Map(points.map(({ time, value }) => [time, value]));
   const times = [...new Set([...unknown.map(({ time }) => time), ...values.keys(), ...breaks])].sort((earlier, later) => earlier - later);
   return [times.map((time) => time / 1000), times.map((time) => values.get(time) ?? null)];
@@ -149,7 +150,8 @@ export class Panels {
     }
     this.arrange([...groups.values()], stepMs, zone);
     // The bar of a step that isn't over reaches beyond the range.
-    const barEnds = drawn.filter(({ isTotal }) => isTotal).map((one) => 1000 * stepsOf(one)[0].at(-1) + BARS_END * stepMs);
+    const lastSteps = drawn.filter(({ isTotal }) => isTotal).flatMap(({ points, unknown = [] }) => [...points.slice(-1), ...unknown.slice(-1)]);
+    const barEnds = lastSteps.map(({ time }) => time + BARS_END * stepMs);
     put(this.empty, why);
     [...groups.values()].forEach((group, at) => {
       const { legend, chart } = this.panels[at];

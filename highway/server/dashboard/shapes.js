@@ -12,10 +12,13 @@ export function barEdges(start, stepSeconds, place, count) {
 
 // Returns [left, top, width, height] of a bar, in the pixels of the canvas. `at` is the index of its step.
 function barRectangle(plot, stepSeconds, place, at) {
-  const [times, ...lines] = plot.data;
-  const value = lines[place][at];
-  const [left, right] = barEdges(times[at], stepSeconds, place, lines.length).map((second) => plot.valToPos(second, "x", true));
-  const [low, high] = [Math.min(0, value), Math.max(0, value)].map((edge) => plot.valToPos(edge, "y", true));
+  const { data } = plot;
+  const value = data[place + 1][at];
+  const [first, last] = barEdges(data[0][at], stepSeconds, place, data.length - 1);
+  const left = plot.valToPos(first, "x", true);
+  const right = plot.valToPos(last, "x", true);
+  const low = plot.valToPos(Math.min(0, value), "y", true);
+  const high = plot.valToPos(Math.max(0, value), "y", true);
   // A bar of 0 is a thin line, which tells it from a step without readings.
   const height = Math.max(devicePixelRatio, low - high);
   const width = Math.max(devicePixelRatio, right - left);

@@ -22,6 +22,7 @@ export const unknownEntry = ({ unknown_ms: ms, color: name, mark }) => h("span",
 
 // Returns a Map from the first second of each step that has unknown time to {ms, value}. Without a point, `value` is 0.
 export function unknownSteps({ points, unknown = [] }) {
+  if (!unknown.length) return new Map();
   const values = new Map(points.map(({ time, value }) => [time, value]));
   return new Map(unknown.filter(({ ms }) => ms > 0).map(({ time, ms }) => [time / 1000, { ms, value: values.get(time) ?? 0 }]));
 }
