@@ -1,4 +1,4 @@
-"""A chart of held values reads only what its period and its sensors need."""
+"""A chart of held values or of counters reads only what its period and its sensors need."""
 
 import asyncio
 import random
@@ -122,3 +122,36 @@ def test_a_value_from_a_clock_that_is_ahead_is_found_behind_a_later_message():
             return await chart(site, topic="hall/+", aggregate="max", hold="true", **{"from": "1h"})
 
     assert asyncio.run(run())["series"][0]["points"][0]["value"] == 1
+
+
+def increases():
+    """Return the last hour's growth at a site with a dead, a busy, a new and a returning counter."""
+
+    async def run():
+        async with running_site(None, only_changes=False, time_field=None) as site:
+            site.log_keys["retention_ms"] = None
+            site.reload()
+            site.store(LOG, b'{"v": 40}', topic=b"hall/back")
+            for day in range(10):
+                for topic in b"hall/dead", b"hall/busy":
+                    site.store(LOG, *[b'{"v": %d}' % day] * 100, topic=topic)
+                site.checkpoint()
+                site.clock.advance(DAY_S)
+            site.clock.advance(2 * DAY_S)
+            site.store(LOG, b'{"v": 20}', topic=b"hall/busy")
+            site.clock.advance(7200)
+            for topic, values in {b"hall/busy": [21], b"hall/new": [5, 7], b"hall/back": [100]}.items():
+                site.store(LOG, *[b'{"v": %d}' % value for value in values], topic=topic)
+            site.clock.advance(60)
+            return await chart(site, topic="hall/+", field="v", aggregate="increase", **{"from": "1h"})
+
+    return {one["topic"]: one["points"][0]["value"] for one in asyncio.run(run())["series"]}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lists_topics", [True, False])
+def test_only_the_counters_without_an_earlier_reading_are_parsed_further_back(work, monkeypatch, lists_topics):
+    if not lists_topics:
+        monkeypatch.setattr(search, "_MAX_LISTED_TOPICS", 1)
+    assert increases() == {"hall/back": 60, "hall/busy": 1, "hall/new": 2}
+    assert work["parsed"] < 20
