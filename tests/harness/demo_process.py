@@ -56,13 +56,14 @@ class Demo:
 
 
 @contextmanager
-def running_demo(folder, *, python=sys.executable, ports=None, step_s=0.05, variables=()):
+def running_demo(folder, *, python=sys.executable, ports=None, step_s=0.05, variables=(), options=()):
     home, output = folder / "home", folder / "output"
     home.mkdir(exist_ok=True)
     script = LAUNCHER.format(ports=ports or (free_port(), free_port()), step_s=step_s)
     environment = os.environ | {"HOME": str(home), "TMPDIR": str(home)} | dict(variables)
     with output.open("w") as file:
-        process = subprocess.Popen([python, "-c", script, "demo"], cwd=home, env=environment, stdout=file, stderr=file)
+        command = [python, "-c", script, "demo", *options]
+        process = subprocess.Popen(command, cwd=home, env=environment, stdout=file, stderr=file)
     demo = Demo(process, home, output)
     try:
         yield demo

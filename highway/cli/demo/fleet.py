@@ -30,9 +30,15 @@ class _Device:
     """A client that connects on demand, and outlasts a ban or a disconnect from the dashboard."""
 
     def __init__(
-        self, name: str, port: int, report: Callable[[str], None], *, subscription: str = "", persistent: bool = False
+        self,
+        name: str,
+        address: tuple[str, int],
+        report: Callable[[str], None],
+        *,
+        subscription: str = "",
+        persistent: bool = False,
     ) -> None:
-        self._options = ConnectOptions("127.0.0.1", port, None, None, name)
+        self._options = ConnectOptions(*address, None, None, name)
         self._report = report
         self._subscription = subscription
         self._persistent = persistent
@@ -88,15 +94,16 @@ class _Device:
 class Fleet:
     """The working sensors, and a controller that sends commands to the sleeper and the valve while they are offline."""
 
-    def __init__(self, port: int, start_s: int, report: Callable[[str], None]) -> None:
+    def __init__(self, port: int, start_s: int, report: Callable[[str], None], *, host: str = "127.0.0.1") -> None:
+        address = host, port
         self._start_s = start_s
         self._report = report
-        self._sleeper = _Device(SLEEPER.name, port, report, subscription=COMMAND_TOPIC, persistent=True)
-        self._valve = _Device(VALVE.name, port, report, subscription=_VALVE_TOPIC)
-        self._controller = _Device("controller", port, report, subscription=_RECEIPT_TOPIC)
+        self._sleeper = _Device(SLEEPER.name, address, report, subscription=COMMAND_TOPIC, persistent=True)
+        self._valve = _Device(VALVE.name, address, report, subscription=_VALVE_TOPIC)
+        self._controller = _Device("controller", address, report, subscription=_RECEIPT_TOPIC)
         self._sleeping = {SLEEPER: self._sleeper, VALVE: self._valve}
         self._devices = {
-            sensor: self._sleeping.get(sensor) or _Device(sensor.name, port, report)
+            sensor: self._sleeping.get(sensor) or _Device(sensor.name, address, report)
             for sensor in SENSORS
             if sensor.is_working
         }

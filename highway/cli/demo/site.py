@@ -27,14 +27,17 @@ RECENT_TIMES_S = range(-HOUR_S, 0, _INTERVAL_S)
 
 _USUAL_MQTT_PORT = 1883
 _USUAL_HTTP_PORT = 8080
+_HOST = "127.0.0.1"
 _ANY_PORT = 0
 _QOS = 1
+
+type Address = tuple[str, int]
 
 _CONFIGURATION = """\
 data_dir: data
 listeners:
-  local: {{bind: 127.0.0.1, port: {mqtt_port}}}
-http: {{bind: 127.0.0.1, port: {http_port}}}
+  local: {{bind: "{mqtt[0]}", port: {mqtt[1]}}}
+http: {{bind: "{http[0]}", port: {http[1]}}}
 topics: topics.yaml
 defaults: {{retention: 8d}}
 storage: {{journal_file_bytes: 4MiB, reserve_bytes: 1MiB}} # small, because a temporary folder may be in memory
@@ -42,8 +45,11 @@ storage: {{journal_file_bytes: 4MiB, reserve_bytes: 1MiB}} # small, because a te
 
 
 @contextmanager
-def demo_broker(start_s: int) -> Iterator[Broker]:
-    """Run a broker whose logs have the week before the Unix time `start_s`. Its files are deleted afterwards."""
+def demo_broker(start_s: int, mqtt: Address | None = None, http: Address | None = None) -> Iterator[Broker]:
+    """Run a broker whose logs have the week before the Unix time `start_s`. Its files are deleted afterwards.
+
+    An address that isn't given gets its usual port, or a free one. Raises HighwayError if a given one can't be used.
+    """
     with tempfile.TemporaryDirectory(prefix="highway-demo-") as name, ExitStack() as stack:
         folder = Path(name)
         (folder / "topics.yaml").write_text(TOPIC_ENTRIES, encoding="utf-8")
@@ -51,24 +57,33 @@ def demo_broker(start_s: int) -> Iterator[Broker]:
         settings = Source(_configure(folder), environ={}).load()
         asyncio.run(_store_week(settings, start_s))
         try:
-            file = _configure(folder, _port_if_free(_USUAL_MQTT_PORT), _port_if_free(_USUAL_HTTP_PORT))
+            file = _configure(
+                folder, mqtt or _usual(_USUAL_MQTT_PORT, beside=http), http or _usual(_USUAL_HTTP_PORT, beside=mqtt)
+            )
             broker = stack.enter_context(Broker(file))
         except HighwayError as error:
             if getattr(error.__cause__, "errno", None) != errno.EADDRINUSE:
                 raise
-            broker = stack.enter_context(Broker(_configure(folder)))  # another program has just taken a port
+            # Another program may have just taken a usual port.
+            broker = stack.enter_context(Broker(_configure(folder, mqtt, http)))
         yield broker
 
 
-def _configure(folder: Path, mqtt_port: int = _ANY_PORT, http_port: int = _ANY_PORT) -> Path:
+def _configure(folder: Path, mqtt: Address | None = None, http: Address | None = None) -> Path:
     file = folder / "highway.yaml"
-    file.write_text(_CONFIGURATION.format(mqtt_port=mqtt_port, http_port=http_port), encoding="utf-8")
+    free = _HOST, _ANY_PORT
+    file.write_text(_CONFIGURATION.format(mqtt=mqtt or free, http=http or free), encoding="utf-8")
     return file
+
+
+def _usual(port: int, *, beside: Address | None) -> Address:
+    is_chosen = beside is not None and beside[1] == port
+    return _HOST, _ANY_PORT if is_chosen else _port_if_free(port)
 
 
 def _port_if_free(port: int) -> int:
     try:
-        socket.create_server(("127.0.0.1", port)).close()
+        socket.create_server((_HOST, port)).close()
     except OSError:
         return _ANY_PORT
     return port
