@@ -23,6 +23,12 @@ class MessageSource(ABC):
     """Messages in the order of their offsets."""
 
     name: str
+    has_other_topics = False  # whether it may hold messages that aren't forwarded
+
+    @property
+    def is_compacted(self) -> bool:
+        """Whether messages may go without leaving a gap."""
+        return False
 
     @property
     @abstractmethod
@@ -49,6 +55,10 @@ class MessageSource(ABC):
         """Return the offset of the first message from `offset` on, or a lower one if that isn't known."""
         return offset
 
+    def gaps(self, offset: int, end: int) -> Sequence[Gap]:
+        """Return the gaps between two offsets, whatever their reason."""
+        return self.losses(offset, end)
+
     @abstractmethod
     def losses(self, offset: int, end: int) -> list[Gap]:
         """Return the gaps between two offsets whose messages were deleted or damaged."""
@@ -61,10 +71,16 @@ class MessageSource(ABC):
 class LogSource(MessageSource):
     """A log. Messages that match none of the topic filters may be left out."""
 
+    has_other_topics = True
+
     def __init__(self, feed: Feed, topic_filters: frozenset[bytes] = frozenset()) -> None:
         self.feed = feed
         self.name = feed.log.name
         self._topic_filters = topic_filters
+
+    @property
+    def is_compacted(self) -> bool:
+        return self.feed.log.settings.cleanup == "compact"
 
     @property
     def start(self) -> int:
@@ -100,8 +116,11 @@ class LogSource(MessageSource):
                 return next((one for one in batch.columns().offsets if one >= offset), batch.end_offset)
         return offset
 
+    def gaps(self, offset: int, end: int) -> Sequence[Gap]:
+        return gaps_between(self.feed.log, offset, end)
+
     def losses(self, offset: int, end: int) -> list[Gap]:
-        return [gap for gap in gaps_between(self.feed.log, offset, end) if counts_as_lost(gap.reason)]
+        return [gap for gap in self.gaps(offset, end) if counts_as_lost(gap.reason)]
 
     async def time_at(self, offset: int) -> int | None:
         return await time_at(self.feed.log, offset)

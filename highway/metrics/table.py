@@ -184,7 +184,8 @@ history_lost_messages_total{log}: counter, messages
 history_bytes{log}: gauge, bytes
     Disk space of a log's time series history.
 bridge_lag_records{bridge}: gauge, records
-    Records that a bridge or sink has not sent yet.
+    Records that a bridge or sink has not sent yet. Until a large backlog is counted, this includes other topics of the
+    same logs.
 bridge_lag_seconds{bridge}: gauge, seconds
     Age of the oldest record that a bridge or sink has not sent yet, or 0 if there is none.
 bridge_expected_lag_seconds{bridge}: gauge, seconds

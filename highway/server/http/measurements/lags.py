@@ -1,4 +1,4 @@
-"""Compute session lags for the API.
+"""Compute the lags of sessions, bridges and sinks for the API.
 
 Some lags are only upper bounds until their logs are scanned, as after a restart. Those logs are scanned first.
 """
@@ -13,6 +13,7 @@ from highway.broker.logs.feed import Feed
 from highway.broker.operations.administration import session_summary
 from highway.broker.operations.lag import Lag, session_lags
 from highway.broker.sessions.session import Session
+from highway.forwarding.forwarder import Forwarder
 from highway.foundations.turns import Turns, in_turns
 
 # After this time, the remaining lags are reported as upper bounds. The current log scan continues in the background, so
@@ -55,6 +56,13 @@ async def summaries_of(broker: Broker, client_ids: Iterable[str], max_wait_s: fl
         if (session := sessions.get(counted.client_id)) is not None:
             found[session.client_id] = session_summary(session, lags.get(session))
     return found
+
+
+async def measure_backlogs(forwarders: Iterable[Forwarder]) -> None:
+    """Bring the backlogs of bridges and sinks up to date, without waiting long for a slow disk."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(BRIEF_WAIT_S):
+            await asyncio.gather(*(forwarder.measure_lag() for forwarder in forwarders))
 
 
 async def _lag_of(session: Session, turns: Turns) -> Lag:

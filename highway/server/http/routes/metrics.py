@@ -25,6 +25,7 @@ from highway.foundations.turns import Turns, in_turns
 from highway.metrics import METRICS, Histogram
 from highway.metrics.table import COUNTER, HISTOGRAM
 from highway.server.http.api import Api
+from highway.server.http.measurements.lags import measure_backlogs
 from highway.server.http.openapi import PLAIN_TEXT, operation
 from highway.server.reloader import Reloader
 from highway.storage import LogTotals
@@ -58,6 +59,7 @@ async def metrics(api: Api, request: web.Request) -> web.Response:
     """Return the metrics for Prometheus."""
     broker, totals, groups = api.broker, await api.sampler.totals(), await _groups(api)
     subscribers = await _subscribers(broker)
+    await measure_backlogs(api.reloader.bridges.by_name.values())
     storage = _storage(broker, api.sampler.health.disk.free_bytes)
     values = {**_clients(broker), **subscribers, **groups, **storage, **_server(api.reloader)}
     values["silent_topics"] = dict(api.monitor.devices.silent)
