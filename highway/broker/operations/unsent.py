@@ -19,7 +19,7 @@ from .lag import lag_among, session_lags
 
 # The search for the oldest messages ends early after this much work.
 _MAX_LOGS = 100
-_MAX_BATCHES = 50  # batches read per log
+_MAX_BATCHES = 50  # batches read per log, and one more for each wanted message
 
 
 class Unsent(NamedTuple):
@@ -67,7 +67,7 @@ async def _unsent_from(reader: SessionReader, feed: Feed, start: int, count: int
     kept = [copies.record(feed, one) for one in copies.offsets(feed, filters, start, most=count) if one < offset]
     found = [record for record in kept if record is not None and is_waiting(record)]
     with suppress(StorageError):  # the log reports its read errors itself
-        for _ in range(_MAX_BATCHES):
+        for _ in range(_MAX_BATCHES + count):
             if len(found) >= count or offset >= end:
                 break
             columns, inside, offset = await next_records(feed, filters, offset, end)

@@ -41,7 +41,7 @@ def list_(data_dir: Path) -> None:
 def _row(session: dict[str, Any]) -> dict[str, str]:
     return {
         "CLIENT": session["client"],
-        "STATE": session["state"],
+        "STATE": "BANNED" if session.get("banned") else session["state"],
         "SINCE": age(session["since_ms"]),
         "FROM": session["peer"] or "-",
         "SUBSCRIPTIONS": number(session["subscriptions"]),
@@ -102,6 +102,8 @@ def _facts(found: dict[str, Any]) -> Iterator[tuple[str, str]]:
     since = age(found["since_ms"])
     where = f", connected for {since} from {found['peer']}" if found["online"] else f" for {since}, {_end(found)}"
     yield "state", f"{found['state']}{where}"
+    for ban in found.get("banned", ()):
+        yield "banned", f"{ban['kind']} {ban['name']}" + (f": {ban['reason']}" if ban["reason"] else "")
     yield "waits for", f"{_bound(found)}{counted(found['waiting_messages'], 'message')}"
     yield "lag", f"{_bound(found)}{counted(found['lag'], 'message')}, {span(found['lag_seconds'])}"
     oldest = f", the oldest in {_where(found['oldest_unacked'])}" if found["inflight"] else ""

@@ -4,13 +4,11 @@ import { clientAddress, forwarderAddress, groupAddress } from "./address.js";
 import { h, showChanged } from "./dom.js";
 import { ago, toMinute, withLocalTimes } from "./format.js";
 import { Summaries, isSummarised } from "./summaries.js";
-import { withoutClauses } from "./wording.js";
+import { withoutClauses, withoutCommands } from "./wording.js";
 
 const TITLES = { task: "Failed task", stopped: "Log stopped" }; // for kinds whose own name is too vague as a title
 // The API's kind `bridge` also covers sinks and absent gateways.
 const FORWARDING_TITLES = { bridge: "Bridge", sink: "Sink", client: "Gateway" };
-// CLI advice, which a link to a page replaces.
-const COMMAND = /(; see UNACKED in|; see)?: highway (sessions|groups|bridge|sink) (list|show \S+)$/;
 
 // By the kind of a problem's subject: the address of its page, and that of its list.
 const PAGES = {
@@ -32,10 +30,10 @@ function titleOf({ kind, subject }) {
   return TITLES[kind] ?? kind[0].toUpperCase() + kind.slice(1);
 }
 
-// The broker words problems for a terminal, so drop the CLI advice and the clause numbers, and show local times.
+// The broker words problems for a terminal, so replace the CLI advice and the clause numbers, and show local times.
 function problemLine(item) {
   const href = pageFor(item);
-  const text = withLocalTimes(withoutClauses(href ? item.text.replace(COMMAND, "") : item.text));
+  const text = withLocalTimes(withoutClauses(withoutCommands(item.text)));
   return h("li", { class: item.level, "data-kind": item.kind }, h("b", {}, titleOf(item)),
     h("span", {}, text, href ? [" ", h("a", { href, "aria-description": item.subject?.name }, "Show")] : null),
     item.when_ms ? h("span", { class: "when", title: toMinute(item.when_ms) }, ago(item.when_ms)) : null);

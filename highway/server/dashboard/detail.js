@@ -3,7 +3,7 @@
 import { messageAddress } from "./address.js";
 import { Problem, getPage } from "./api.js";
 import { h, put, show, showChanged } from "./dom.js";
-import { number } from "./format.js";
+import { number, toSecond } from "./format.js";
 import { Outcome } from "./outcome.js";
 import { card, factsOf, muted } from "./parts.js";
 import { Refresher } from "./refresher.js";
@@ -29,11 +29,14 @@ export function listCard(title, items, partsOf, ifNone = null) {
 
 export const messageLink = (log, offset) => h("a", { href: messageAddress(log, offset), title: "Show this message" }, `offset ${offset} of log ${log}`);
 
-// The topic, size and place of a waiting message. A deleted message has only the broker's words.
-export function messageParts({ topic, payload_bytes: bytes, log, offset, text, command }) {
+// The time, topic, payload, size and place of a waiting message. A deleted message has only the broker's words.
+export function messageParts({ time_ms: timeMs, topic, payload, payload_bytes: bytes, log, offset, text, command }) {
   if (topic === null) return [h("span", {}, text)];
   const place = log === null ? (command ? "command" : "retained") : messageLink(log, offset);
-  return [h("span", { class: "mono" }, topic), muted([`${number(bytes)} B, `, place])];
+  return [
+    timeMs ? muted(toSecond(timeMs)) : null, h("span", { class: "mono" }, topic),
+    payload ? h("b", { class: "mono payload", title: payload }, payload) : null, muted([`${number(bytes)} B, `, place]),
+  ];
 }
 
 // A subclass has `load(signal)`, which returns its data, and `describe(data)`, which returns

@@ -7,8 +7,9 @@ import { h, show } from "./dom.js";
 import { counted, number, rate, sizeText, span } from "./format.js";
 import { actionButton, needsNote } from "./guard.js";
 import { Outcome } from "./outcome.js";
-import { card, muted, pill } from "./parts.js";
+import { card, muted, pill, waitingCount } from "./parts.js";
 import { Table, pageOf, plainRow } from "./table.js";
+import { withoutCommands } from "./wording.js";
 
 const COLUMNS = [
   { title: "Bridge or sink", sort: "name", isDefault: true },
@@ -21,13 +22,16 @@ const COLUMNS = [
   { title: "", class: "actions" },
 ];
 const ORDERS = { name: (one) => one.bridge, state: (one) => one.state, backlog: (one) => -one.lag_records, age: (one) => -one.lag_seconds, dead: (one) => -one.set_aside };
-const PILLS = { connected: "good", connecting: "warn", waiting: "warn", paused: "warn", stopped: "bad" };
+const PILLS = { connected: "good", connecting: "warn", waiting: "warn", pausing: "warn", paused: "warn", stopped: "bad" };
+const RESUMABLE = ["pausing", "paused", "stopped"];
 
 const needs = () => needsNote("Pause, Resume and Retry need");
 const ageOf = ({ lag_records: backlog, lag_seconds: seconds }) => (backlog ? span(seconds) : muted("–"));
 // A metered bridge normally has a backlog, which must not look like a fault.
 const intervalOf = ({ interval_seconds: seconds }) => (seconds ? `every ${span(seconds)}` : null);
-const backlogOf = (one) => [number(one.lag_records), intervalOf(one) && h("small", { class: "muted" }, `sent ${intervalOf(one)}`)];
+const countOf = (one) => waitingCount(one.lag_records, one.lag_is_upper_bound);
+const backlogOf = (one) => [countOf(one), intervalOf(one) && h("small", { class: "muted" }, `sent ${intervalOf(one)}`)];
+const errorOf = ({ error }) => error && withoutCommands(error);
 const deadLettersOf = ({ set_aside: count }) => h("span", { class: count > 0 && "warned" }, number(count));
 
 // Sinks have no byte counters, and neither has a bridge on a system that can't count.
@@ -40,17 +44,18 @@ const stateOf = ({ state, error }) => pill(state === "waiting" ? "not connected"
 function retryOutcome({ bridge, waiting, state }) {
   const messages = counted(waiting, "message");
   if (!waiting) return `Nothing is sent again: ${bridge} has no rejected message or dead letter that its topics match.`;
-  if (state === "paused" || state === "stopped") return `${bridge} is ${state}, so nothing is sent yet. Press Resume, and it retries ${messages}.`;
+  if (RESUMABLE.includes(state)) return `${bridge} is ${state}, so nothing is sent yet. Press Resume, and it retries ${messages}.`;
   if (state !== "connected") return `${bridge} is not connected, so nothing is sent yet. It retries ${messages} once it has connected.`;
   return `${bridge} sends ${messages} again.`;
 }
 
-function buttonsOf({ bridge, state, set_aside: deadLetters, waiting }, outcome) {
+function buttonsOf({ bridge, state, set_aside: deadLetters, waiting, error }, outcome) {
   const send = (verb, done) => () => outcome.send("POST", pathOf("bridges", bridge, `/${verb}`), {}, done);
   const retry = send("retry", retryOutcome);
+  const asksForRetry = Boolean(error?.includes("highway bridge retry"));
   return [
-    deadLetters + waiting > 0 && actionButton("Retry", bridge, { onclick: retry, title: "Send the rejected messages and dead letters again" }),
-    state === "paused" || state === "stopped"
+    (deadLetters + waiting > 0 || asksForRetry) && actionButton("Retry", bridge, { onclick: retry, title: "Send the rejected messages and dead letters again" }),
+    RESUMABLE.includes(state)
       ? actionButton("Resume", bridge, { onclick: send("resume", `${bridge} is resumed.`) })
       : actionButton("Pause", bridge, { onclick: send("pause", `${bridge} is paused. Its messages wait in their logs, even beyond a default retention limit if there is room.`) }),
   ];
@@ -66,7 +71,7 @@ export class ForwardingPage {
       keyOf: ({ bridge }) => bridge,
       createRow: plainRow((one) => [
         [h("a", { href: forwarderAddress(one.bridge) }, one.bridge), h("small", { class: "muted" }, [one.kind, one.address].filter(Boolean).join(" to "))],
-        stateOf(one), backlogOf(one), ageOf(one), deadLettersOf(one), trafficOf(one), one.error ?? muted("–"), buttonsOf(one, outcome),
+        stateOf(one), backlogOf(one), ageOf(one), deadLettersOf(one), trafficOf(one), errorOf(one) ?? muted("–"), buttonsOf(one, outcome),
       ]),
       whyEmpty: ({ search }) => (search ? "No bridge or sink matches the search." : "The configuration has no bridges and no sinks. A gateway that sends to this broker is under Gateways."),
     });
@@ -93,6 +98,21 @@ function trafficFacts(one) {
 
 const rejectedParts = ({ topic, reason }) => [h("span", { class: "mono" }, topic), h("span", {}, reason)];
 
+// A log has several positions while new messages overtake its backlog. What a bridge keeps in memory has no log.
+function backlogsByLog({ logs, lag_records: total }) {
+  const sum = (places) => places.reduce((count, { lag }) => count + lag, 0);
+  const rows = [...Map.groupBy(logs, ({ log }) => log)].map(([log, places]) => (
+    { log, count: sum(places), isUpperBound: places.some((place) => place.lag_is_upper_bound) }));
+  return total > sum(logs) ? [...rows, { log: null, count: total - sum(logs) }] : rows;
+}
+
+function backlogParts({ log, count, isUpperBound }) {
+  return [
+    log === null ? muted("Retained and status messages, in no log") : h("a", { href: `#/log/${encodeURIComponent(log)}` }, log),
+    h("span", { class: "when" }, waitingCount(count, isUpperBound), count === 1 ? " message" : " messages"),
+  ];
+}
+
 export class ForwarderPage extends DetailPage {
   constructor(page, name) {
     super(page, name, ["Forwarding", "#/forwarding"], needs());
@@ -109,7 +129,7 @@ export class ForwarderPage extends DetailPage {
       buttons: buttonsOf(one, this.outcome),
       facts: {
         [one.kind === "sink" ? "Sink to" : "Bridge to"]: one.address || "–",
-        Backlog: `${number(one.lag_records)}${one.lag_records ? `, ${sizeText(one.lag_bytes)}` : ""}`,
+        Backlog: [countOf(one), one.lag_records ? `, ${sizeText(one.lag_bytes)}` : null],
         Oldest: ageOf(one),
         Sends: intervalOf(one),
         Rate: `${rate(one.rate)} /s`,
@@ -121,11 +141,11 @@ export class ForwarderPage extends DetailPage {
         ...trafficFacts(one),
       },
       cards: [
-        one.error && card("Last error", h("p", { class: "problem" }, one.error)),
+        one.error && card("Last error", h("p", { class: "problem" }, errorOf(one))),
         listCard("Rejected topics, which are retried", one.waiting_topics, rejectedParts),
         listCard("Dead letters", one.set_aside_offsets, deadLetterParts, one.set_aside ? null : "None."),
         listCard("Dead letters from the other broker", one.set_aside_incoming ?? [], rejectedParts),
-        listCard("Backlog by log", one.logs, ({ log, lag }) => [h("a", { href: `#/log/${encodeURIComponent(log)}` }, log), h("span", { class: "when" }, counted(lag, "message"))]),
+        listCard("Backlog by log", backlogsByLog(one), backlogParts),
       ],
     };
   }

@@ -8,7 +8,7 @@ import { h } from "./dom.js";
 import { counted, number, span, toSecond } from "./format.js";
 import { actionButton, needsNote } from "./guard.js";
 import { card, clientLink, muted, pill, waitingCount } from "./parts.js";
-import { groupState } from "./readers.js";
+import { clientState, groupState } from "./readers.js";
 
 function skippedParts({ log, offset, time_ms: timeMs, deliveries }) {
   return [muted(toSecond(timeMs)), h("span", {}, messageLink(log, offset), `, ${deliveries ? `after ${number(deliveries)} failed deliveries` : "by an operator"}`)];
@@ -60,9 +60,9 @@ export class GroupPage extends DetailPage {
     };
   }
 
-  memberParts({ client, online, unacknowledged, standing_by: isStandingBy }) {
+  memberParts({ client, online, unacknowledged, standing_by: isStandingBy, banned }) {
     return [
-      clientLink(client), online ? pill(isStandingBy ? "standing by" : "connected", "good") : pill("offline"), muted(`${number(unacknowledged)} unacknowledged`),
+      clientLink(client), online ? pill(isStandingBy ? "standing by" : "connected", "good") : clientState({ banned }), muted(`${number(unacknowledged)} unacknowledged`),
       online ? h("span", { class: "when" }, disconnectButton(this.outcome, client)) : null,
     ];
   }

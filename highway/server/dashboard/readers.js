@@ -12,7 +12,8 @@ const REFRESH_MS = 5000;
 const MOST = 8; // clients, and groups
 const LATE_S = 5; // a group whose oldest message is younger is working, not behind
 
-export function clientState({ state, is_stuck: isStuck }) {
+export function clientState({ state, is_stuck: isStuck, banned }) {
+  if (banned) return pill("banned", "warn");
   if (isStuck) return pill("stuck", "bad");
   return { LIVE: pill("connected", "good"), CATCHUP: pill("catching up", "warn") }[state] ?? pill("offline");
 }

@@ -8,6 +8,8 @@ const MAX_TIMEOUT_FACTOR = 4;
 
 // Values and states must be current: the longest pause and the timeout add up to less than 30 s.
 const VALUES = { minPauseMs: 2000, maxPauseMs: 10_000, timeoutMs: PATIENCE_MS, mustBeCurrent: true };
+// The topic tree's first load waits for the logs and opens level after level, so its duration says little about the next.
+export const TREE = { ...VALUES, maxPauseMs: 3000 };
 // Charts have no maximum pause: a query that takes a minute is repeated after twenty minutes.
 export const CHART = { minPauseMs: 2000, maxPauseMs: Infinity, timeoutMs: 150_000, mustBeCurrent: false };
 // A part of a page that may cost much at a large site, and doesn't decide whether the page is current.

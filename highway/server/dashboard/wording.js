@@ -21,9 +21,28 @@ const RULES = [
   [/; or `hold=false`$/, ""],
   [/; or `highway query`$/, ""],
   [/; ask for `max`$/, '; set "Of each step" to max'],
-  [/; `highway [a-z ]+` (?:shows all|lists the waiting messages)$/, ""],
 ];
+
+// Advice to run a command, and the page's way to do the same. A command stays where no page can do its job.
+const COMMANDS = [
+  [/; `highway [a-z ]+` (?:shows all(?: groups)?|lists the (?:waiting|next) messages)$/, ""],
+  [/`highway status` says why$/, "the Overview says why"],
+  [/ with `highway groups skip`$/, " on the group's page"],
+  [/skip it with `highway sessions skip`, or end a clean session with `highway sessions disconnect`$/, "skip it on the client's page, or disconnect a client with a clean session"],
+  [/; see(?: UNACKED in)?: highway (?:status|devices --silent|(?:sessions|groups|retained) list|(?:bridge|sink) show \S+)$/, ""],
+  [/: highway sessions show .+$/s, ""],
+  [/; `highway groups show` lists the offsets\.(.*?) ?To fetch the latest, run: highway tail .*$/s, "; its page links to them.$1"],
+  [/run: highway groups skip .*$/s, "skip it on the group's page."],
+  [/run: highway sessions skip .*$/s, "skip it on the client's page."],
+  [/run: highway sessions disconnect .*$/s, "disconnect the client."],
+  [/run: highway mailbox withdraw .*$/s, "withdraw it on the client's page."],
+  [/run: highway bridge retry \S+$/, "press Retry under Forwarding."],
+];
+
+const reworded = (original, rules) => rules.reduce((text, [pattern, words]) => text.replace(pattern, words), original);
+
+export const withoutCommands = (text) => reworded(text, COMMANDS);
 
 export const withoutClauses = (text) => text.replace(CLAUSES, "");
 
-export const plainWords = (detail) => RULES.reduce((text, [pattern, words]) => text.replace(pattern, words), detail);
+export const plainWords = (detail) => withoutCommands(reworded(detail, RULES));

@@ -13,7 +13,7 @@ from highway.server.http import models
 from highway.server.http.api import Api
 from highway.server.http.cluster import device_clients
 from highway.server.http.lists import client_ranks
-from highway.server.http.lists.device_bans import ban_for, bans_against
+from highway.server.http.lists.device_bans import ban_for, bans_against, with_bans
 from highway.server.http.lists.listing import PAGING, Listing, parse_choice, searching, sorting
 from highway.server.http.lists.name_order import name_key
 from highway.server.http.openapi import json_of, operation, query
@@ -68,7 +68,7 @@ async def _summaries(api: Api, client_ids: list[str]) -> list[dict[str, Any]]:
     for client_id, summary in found.items():
         api.sampler.health.census.note_waiting(client_id, summary["waiting_messages"])
     found |= await summaries_elsewhere(api, [one for one in client_ids if one not in found], needs_all=True)
-    return [found[client_id] for client_id in dict.fromkeys(client_ids) if client_id in found]
+    return [with_bans(api.broker, found[client_id]) for client_id in dict.fromkeys(client_ids) if client_id in found]
 
 
 @operation(

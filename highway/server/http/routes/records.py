@@ -1,7 +1,6 @@
 """Stored records: many as JSON Lines, streamed while the log is read, or one by its offset."""
 
 import asyncio
-import codecs
 import contextlib
 import json
 import logging
@@ -29,7 +28,6 @@ RECORDS_PER_STEP = 250
 BYTES_PER_STEP = 128 * 1024
 # How often to check whether a throttled client has disconnected.
 CHECK_INTERVAL_S = 1.0
-PREVIEW_BYTES = 500  # lists show only this much of each payload
 MAX_RECORDS = 10_000_000
 MAX_NUMBER = 2**63 - 1  # offsets and times are 64-bit numbers
 
@@ -144,14 +142,3 @@ def record_as_json(record: Record) -> dict[str, Any]:
         "retain": bool(flags & 4),
         **payload_members(payload),
     }
-
-
-def preview_members(start: bytes, size: int) -> dict[str, str]:
-    """Return `payload` or `payload_base64` for the `start` of a payload of `size` bytes.
-
-    `start` may end in the middle of a UTF-8 character.
-    """
-    try:
-        return {"payload": codecs.getincrementaldecoder("utf-8")().decode(start, final=len(start) == size)}
-    except UnicodeDecodeError:
-        return payload_members(start)
