@@ -5,14 +5,14 @@ from contextlib import contextmanager
 from pathlib import Path
 from unittest.mock import patch
 
-from highway.storage.disk.filesystem import Disk
+from highway.storage.disk.filesystem import FileSystem
 from highway.storage.disk.layout import Layout
 
 
 @contextmanager
 def before_journal_writes(action):
     """Call `action(data directory)` before each write of a frame. It may raise an OSError."""
-    write = Disk.pwritev
+    write = FileSystem.pwritev
 
     def pwritev(disk, fd, parts, position):
         folder = Path(f"/proc/self/fd/{fd}").readlink().parent
@@ -20,7 +20,7 @@ def before_journal_writes(action):
             action(folder.parent)
         write(disk, fd, parts, position)
 
-    with patch.object(Disk, "pwritev", pwritev):
+    with patch.object(FileSystem, "pwritev", pwritev):
         yield
 
 
