@@ -20,13 +20,13 @@ const WAITING = { title: "Waiting", sort: "waiting", isDescending: true, isDefau
 // Returns the function that draws a refusal. A new ban's text waits while the page is steady, because it adds a line.
 function refusalRow(cells, outcome) {
   let shownBans = null;
-  const cellsOf = ({ client, peer, reason, when_ms: whenMs, ban, banned = [] }) => {
+  const cellsOf = ({ client, peer, reason, when_ms: whenMs, ban, client_ban: clientBan, banned = [] }) => {
     if (!isSteady() || shownBans === null) shownBans = banned;
     return [
       [clientLink(client), h("small", { class: "muted" }, peer)],
       [reason, ...shownBans.map((one) => h("small", { class: "warned" }, banText(one)))],
       timeAgo(whenMs),
-      [dismissButton(outcome, client), banned.length ? pill("banned", "warn") : banButton(outcome, ban)],
+      [dismissButton(outcome, client), banned.length ? pill("banned", "warn") : banButton(outcome, ban, clientBan)],
     ];
   };
   return plainRow(cellsOf)(cells);

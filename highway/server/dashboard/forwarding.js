@@ -129,7 +129,7 @@ export class ForwarderPage extends DetailPage {
       buttons: buttonsOf(one, this.outcome),
       facts: {
         [one.kind === "sink" ? "Sink to" : "Bridge to"]: one.address || "–",
-        Backlog: [countOf(one), one.lag_records ? `, ${sizeText(one.lag_bytes)}` : null],
+        Backlog: [countOf(one), one.lag_records ? ` (${sizeText(one.lag_bytes)})` : null],
         Oldest: ageOf(one),
         Sends: intervalOf(one),
         Rate: `${rate(one.rate)} /s`,

@@ -194,6 +194,15 @@ def test_with_logins_one_device_of_a_shared_user_is_banned_and_listed_as_banned(
         assert return_code(other, "pump-2", **broker.logins["fleet"]) == 0
 
 
+def test_the_api_offers_the_ban_of_a_users_device_unless_the_broker_chose_its_id(broker):
+    for topic, client_id in ("probe/named", "probe-1"), ("probe/unnamed", ""):
+        with broker.dial("devices") as device:
+            device.login(client_id, **broker.logins["fleet"])
+            device.publish(topic, b"1")
+    offers = {row["topic"]: row["client_ban"] for row in ask(broker, "devices?topic=probe/%2B")["devices"]}
+    assert offers == {"probe/named": {"kind": "client", "name": "probe-1"}, "probe/unnamed": None}
+
+
 def test_the_api_and_the_commands_name_the_ban_of_a_sessions_user(broker):
     go_offline(broker, "meter-7", "nothing", "thief")
     assert "banned" not in ask(broker, "sessions/meter-7")

@@ -13,7 +13,7 @@ from highway.server.http import models
 from highway.server.http.api import Api
 from highway.server.http.cluster import device_clients
 from highway.server.http.lists import client_ranks
-from highway.server.http.lists.device_bans import ban_for, bans_against, with_bans
+from highway.server.http.lists.device_bans import ban_for, bans_against, client_ban_for, with_bans
 from highway.server.http.lists.listing import PAGING, Listing, parse_choice, searching, sorting
 from highway.server.http.lists.name_order import name_key
 from highway.server.http.openapi import json_of, operation, query
@@ -102,6 +102,7 @@ def _describe(api: Api, client_id: str, refusal: Refusal) -> models.ClientRefusa
         "reason": refusal.reason,
         "peer": refusal.peer,
         "ban": ban_for(user, client_id, refusal.peer),
+        "client_ban": client_ban_for(user, client_id, refusal.peer),
     }
     if banned := bans_against(api.broker.admission.bans, user, client_id, refusal.peer, refusal):
         row["banned"] = banned
