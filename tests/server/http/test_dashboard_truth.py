@@ -199,7 +199,7 @@ def test_the_api_offers_the_ban_of_a_users_device_unless_the_broker_chose_its_id
         with broker.dial("devices") as device:
             device.login(client_id, **broker.logins["fleet"])
             device.publish(topic, b"1")
-    offers = {row["topic"]: row["client_ban"] for row in ask(broker, "devices?topic=probe/%2B")["devices"]}
+    offers = {row["topic"]: row["client_ban"] for row in ask(broker, "devices?search=probe/")["devices"]}
     assert offers == {"probe/named": {"kind": "client", "name": "probe-1"}, "probe/unnamed": None}
 
 
