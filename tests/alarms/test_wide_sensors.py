@@ -23,15 +23,15 @@ def told(site):
 def appends(site, monkeypatch):
     """The number of messages and the stored keys of each append to the log of the alarms."""
     found = []
-    feed_class = type(site.harness.broker.logs.feeds["other"])
-    append = feed_class.append
+    log_class = type(site.harness.storage.logs["other"])
+    append = log_class.append
 
-    def record(feed, batch, durability, puts):
-        if feed.log.name == "_alarms":
-            found.append((len(batch.payloads), [key for key, _ in puts if key.startswith(sensors.SENSORS)]))
-        append(feed, batch, durability, puts)
+    def record(log, topics, flags, properties, payloads, durability, puts):
+        if log.name == "_alarms":
+            found.append((len(payloads), [key for key, _ in puts if key.startswith(sensors.SENSORS)]))
+        return append(log, topics, flags, properties, payloads, durability, puts)
 
-    monkeypatch.setattr(feed_class, "append", record)
+    monkeypatch.setattr(log_class, "append", record)
     return found
 
 

@@ -13,6 +13,7 @@ from highway.jetstream.servers import Servers
 from tests.harness.clock import ManualClock
 
 NAMES = {"http://a": "nats-1", "http://b": "nats-2", "http://c": "nats-3"}
+STORE = {"config": {"max_storage": 1 << 30}, "stats": {"storage": 0}}
 ALL_UP = dict.fromkeys(NAMES, 1)
 
 
@@ -23,7 +24,7 @@ def poll(monkeypatch):
     monkeypatch.setattr(servers_module, "time", clock)
 
     def poll(times, absent=(), names=NAMES):
-        answers = {monitor: {"name": name, "config": {}} for monitor, name in names.items()}
+        answers = {monitor: {"name": name, **STORE} for monitor, name in names.items()}
         monkeypatch.setattr(MonitorClient, "ask", lambda _, monitor: answers.get(monitor))
         for _ in range(times):
             clock.advance(2)

@@ -136,7 +136,8 @@ class Site:
 
     def renew_certificate(self):
         """Write the central broker's certificate. It is also valid at the real time, which OpenSSL checks."""
-        self._authority.server(not_after=datetime.fromtimestamp(time.time() + CERTIFICATE_DAYS * DAY_S, UTC))
+        end_s = time.time() + CERTIFICATE_DAYS * DAY_S + 60  # the first one is written a minute before the first day
+        self._authority.server(not_after=datetime.fromtimestamp(end_s, UTC))
 
     async def get(self, path, broker="centre"):
         answer = await self._loop.outside(request, Path(broker, "admin.sock"), path)

@@ -14,6 +14,7 @@ from highway.sinks.database import DatabaseSink
 from highway.sinks.sink import RefusedError, TargetError
 from highway.sinks.target import MarkedTarget
 from highway.sinks.timeouts import MAX_FACTOR, Patience
+from highway.storage import Durability
 from tests.bridge.in_process import delete_everything, publish, remove_topic_logs, settled
 from tests.sinks.restarting import Restarting
 
@@ -156,7 +157,7 @@ def test_a_broker_with_a_new_name_continues_at_its_own_positions(harness):
 @pytest.mark.slow
 def test_the_mark_of_an_idle_log_outlasts_its_generation(tmp_path, monkeypatch):
     monkeypatch.setattr(generations, "MAX_GENERATIONS", 4)
-    harness = Restarting(tmp_path, ((b"a", "a", 0), (b"#", "b", 0)))
+    harness = Restarting(tmp_path, ((b"a", "a", Durability.FAST), (b"#", "b", Durability.FAST)))
     table = Table()
     for topic in "abbbbbbb":
         publish(harness, topic, topic.encode())

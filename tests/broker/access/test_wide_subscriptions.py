@@ -76,6 +76,7 @@ def received(directory, seed):
 @pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(10))
+@pytest.mark.interpreted("replaces a compiled method")
 def test_everybody_gets_the_same_messages_as_without_an_audience(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(subscribers, "FEW_READERS", seed % 2)
     monkeypatch.setattr(backlog, "MAX_BACKLOG", (5, 1000)[seed % 3 == 0])

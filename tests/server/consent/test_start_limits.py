@@ -16,7 +16,7 @@ from highway.server.consent.start import StartLimits
 from highway.server.engines import close_storage, open_storage
 from highway.storage.backup.backup import create_backup
 from highway.storage.backup.restore import restore_backup
-from highway.storage.log import retention
+from highway.storage.log import planner
 from tests.harness import commands
 from tests.harness.broker_process import BrokerProcess, wait_until
 
@@ -71,7 +71,7 @@ def test_each_preview_warns_if_a_full_disk_costs_a_whole_segment(broker, monkeyp
         return warning in ran.out.decode() + ran.err
 
     warning = "log a stays above its size limit"
-    monkeypatch.setattr(retention, "space_for_copies", lambda *_: free_bytes)
+    monkeypatch.setattr(planner, "space_for_copies", lambda *_: free_bytes)
     with highway.Broker(broker.config):
         if key == "max_bytes":
             broker.write_config({"topics": [ENTRY], "storage": {key: "1MiB"}})
