@@ -1,7 +1,8 @@
 """Find the outages of a sensor that reports at a fixed interval, so that a total with a hole is marked as partial.
 
 A sensor that reports events, such as a rain gauge, has no interval, and its pauses are no outages. The interval is
-measured for each group of neighbouring readings, because it may change within a range.
+measured for each group of neighbouring readings, because it may change within a range. Nor are the pauses of a
+schedule outages, such as the nights of a solar inverter.
 
 The memory grows with the outages and not with the readings: only the stretches that have readings are kept.
 """
@@ -17,6 +18,8 @@ _LEAST_PAUSES = 3  # fewer show no interval
 _JITTER = 1.25  # about equal pauses differ by at most this factor
 _OUTAGE_INTERVALS = 2.5  # two readings in a row are missing; a single one may only be late
 _LEAST_OUTAGE_MS = 60_000  # a shorter pause may be a reconnect, after which the device sends what it has buffered
+_SCHEDULE_SPELLS = 4  # this many equally long spells of readings in a row show a schedule
+_SCHEDULE_JITTER = 1.1
 
 
 class Outage(NamedTuple):
@@ -78,7 +81,8 @@ class Outages:
             else:
                 chains.append([outage])
         # Evenly spaced readings are the start or the end of a longer interval.
-        return [one for chain in chains if not _interval_of([one.length_ms for one in chain]) for one in chain]
+        outages = [one for chain in chains if not _interval_of([one.length_ms for one in chain]) for one in chain]
+        return _unscheduled(outages, stretches)
 
 
 def _interval_of(pauses_ms: list[int]) -> int:
@@ -127,3 +131,20 @@ def _between(stretches: list[_Stretch]) -> Iterator[Outage]:
             yield Outage(newest.last_ms, stretch.first_ms, interval_ms)
         if stretch.last_ms >= newest.last_ms:
             newest = stretch
+
+
+def _unscheduled(outages: list[Outage], stretches: list[_Stretch]) -> list[Outage]:
+    """Return the outages, except those that separate several equally long spells of readings."""
+    if len(outages) < _SCHEDULE_SPELLS - 1:
+        return outages
+    inner_ms = [later.before_ms - earlier.after_ms for earlier, later in pairwise(outages)]
+    # The range may have shortened the first and the last spell.
+    first_ms = max(inner_ms[0], outages[0].before_ms - stretches[0].first_ms)
+    last_ms = max(inner_ms[-1], stretches[-1].last_ms - outages[-1].after_ms)
+    spells_ms = [first_ms, *inner_ms, last_ms]
+    scheduled: set[Outage] = set()
+    for row in range(len(spells_ms) - _SCHEDULE_SPELLS + 1):
+        neighbours_ms = spells_ms[row : row + _SCHEDULE_SPELLS]
+        if max(neighbours_ms) <= max(_LEAST_OUTAGE_MS, _SCHEDULE_JITTER * min(neighbours_ms)):
+            scheduled.update(outages[row : row + _SCHEDULE_SPELLS - 1])
+    return [outage for outage in outages if outage not in scheduled]

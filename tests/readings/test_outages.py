@@ -50,3 +50,31 @@ def test_backfill_closes_an_outage():
 )
 def test_other_pauses_are_no_outages(pauses):
     assert found([list(accumulate(pauses(random.Random(0))))]) == []
+
+
+def working(day, from_hour=6, until_hour=20):
+    return list(range(day * DAY + from_hour * HOUR, day * DAY + until_hour * HOUR, QUARTER))
+
+
+@pytest.mark.parametrize(
+    "runs",
+    [
+        [working(day)[day // 4 :] for day in range(30)],
+        [working(0, from_hour=15), *map(working, range(1, 7)), working(7, until_hour=9)],
+        [working(day, 8, 17) for day in range(28) if day % 7 < 5],
+        [list(range(hour * HOUR, hour * HOUR + 24, 2)) for hour in range(50)],
+    ],
+    ids=["solar inverter", "range that cuts its days", "shifts", "uploads without timestamps"],
+)
+def test_the_pauses_of_a_schedule_are_no_outages(runs):
+    assert found(runs) == []
+
+
+def test_a_day_that_ends_early_breaks_the_schedule():
+    days = [working(day, until_hour=12 if day == 7 else 20) for day in range(15)]
+    assert found(days) == [(days[6][-1], days[7][0]), (days[7][-1], days[8][0])]
+
+
+def test_the_last_attempts_of_a_dying_sensor_are_no_schedule():
+    times = [*range(0, DAY + 1, QUARTER), 2 * DAY, 5 * DAY, 6 * DAY, 15 * DAY]
+    assert found([times])[0] == (DAY, 2 * DAY)
