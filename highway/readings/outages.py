@@ -55,15 +55,30 @@ class Outages:
         if isinstance(times, range) and len(times) >= 2 * _GROUP:  # a history block without jitter
             self._keep(_Stretch(times[0], times[-1], times.step))
             times = times[-_GROUP:]  # a short run that follows needs these neighbours to show its interval
-        self._ungrouped.extend(times)
-        if len(self._ungrouped) < 2 * _GROUP:
+        if len(self._ungrouped) + len(times) < 2 * _GROUP:
+            self._ungrouped.extend(times)
             return
-        ascending = sorted(self._ungrouped)
-        starts = range(0, len(ascending) - 2 * _GROUP + 1, _GROUP)  # the last group stays, so that it is never short
-        for start in starts:
+        ascending = [*self._ungrouped, *times]
+        ascending.sort()
+        start, end = 0, len(ascending) // _GROUP * _GROUP - _GROUP  # the last group stays, so that it is never short
+        while (start := self._keep_complete(ascending, start, end)) < end:
             for stretch in _stretches_of(ascending[start : start + _GROUP]):
                 self._keep(stretch)
-        self._ungrouped = array("q", ascending[starts[-1] + _GROUP :])
+            start += _GROUP
+        self._ungrouped = array("q", ascending[end:])
+
+    def _keep_complete(self, times: list[int], start: int, end: int) -> int:
+        """Keep the groups from row `start` on that have all readings for the last interval, and return the next row.
+
+        Most groups do, and two of their times show it.
+        """
+        interval_ms = self._stretches[-1].interval_ms if self._stretches else 0
+        row = start
+        while row < end and abs(times[row + _GROUP] - times[row] - _GROUP * interval_ms) < interval_ms:
+            row += _GROUP
+        if row > start:
+            self._keep(_Stretch(times[start], times[row - 1], interval_ms))
+        return row
 
     def _keep(self, stretch: _Stretch) -> None:
         if self._stretches and _continues(last := self._stretches[-1], stretch):

@@ -26,6 +26,13 @@ def test_an_outage_is_found_wherever_it_lies(run_length, order):
         assert found(order(list(batched(times, run_length, strict=False)))) == [(times[count - 1], times[count])]
 
 
+@pytest.mark.parametrize("count", [500, 511, 512, 513])
+def test_two_missing_readings_are_found_among_complete_groups(count):
+    rng = random.Random(count)
+    times = [QUARTER * (row + 2 * (row >= count)) + rng.randrange(10_000) for row in range(1000)]
+    assert found(batched(times, 300, strict=False)) == [(times[count - 1], times[count])]
+
+
 def test_blocks_and_single_readings_have_outages_between_them():
     runs = [range(0, DAY, MINUTE), range(DAY, 2 * DAY, MINUTE), range(3 * DAY, 4 * DAY, MINUTE), [5 * DAY]]
     assert found(runs) == [(2 * DAY - MINUTE, 3 * DAY), (4 * DAY - MINUTE, 5 * DAY)]
