@@ -8,7 +8,7 @@ import pytest
 from playwright.sync_api import expect
 
 from tests.harness.access import SiteBroker, add_users, return_code
-from tests.harness.broker_process import wait_until
+from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.http import ask, request
 from tests.harness.publisher import publish_all
 from tests.harness.staff import http_with_staff, token_of
@@ -108,6 +108,14 @@ def test_the_api_the_command_and_the_metrics_count_only_a_sinks_own_messages(bro
     assert (idle["lag_records"], idle["lag_seconds"], idle["lag_bytes"]) == (0, 0, 0)
     assert re.search(rb"press +paused +\S+ +1 ", broker.run("sink", "list").out)
     assert re.search(rb'bridge_lag_records{bridge="press"} 1\b', request(broker.data / "admin.sock", "/metrics").body)
+
+
+def test_a_paused_sink_has_its_backlog_at_once_after_a_start(tmp_path, web):
+    with BrokerProcess(tmp_path, sinks={"press": {"topics": ["press/#"], "http": {"url": web.url}}}) as broker:
+        pause(broker, "press")
+        publish_all(broker.port, "press/1", [b"{}"] * 3)
+        broker.restart()
+        assert ask(broker, "bridges/press")["lag_records"] == 3
 
 
 @pytest.mark.usefixtures("paused_sinks")
