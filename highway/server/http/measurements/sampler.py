@@ -8,7 +8,7 @@ import heapq
 from collections import deque
 from itertools import pairwise
 from operator import attrgetter, itemgetter
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from highway import __version__
 from highway.broker import Broker
@@ -22,13 +22,15 @@ from highway.metrics.histogram import quantile
 from highway.server.health.census import MAX_CANDIDATES, Depth
 from highway.server.health.findings import Health
 from highway.server.http.lists.client_ranks import ClientRanks
-from highway.server.http.models import Backlog
 from highway.server.reloader import Reloader
 from highway.storage import RETENTION, SKIPPED, LogTotals, Spared
 from highway.tasks import Regular
 
 from .drops import Drops
 from .mean_rates import Meter
+
+if TYPE_CHECKING:
+    from highway.server.http.models import Backlog
 
 COUNTERS = ("publish_received", "publish_sent", "publish_dropped")  # the counters that the charts show
 INTERVAL_S = 1.0
@@ -254,10 +256,10 @@ def describe_log(broker: Broker, feed: Feed, totals: LogTotals) -> dict[str, Any
 def _backlog(spared: Spared | None) -> Backlog | None:
     if spared is None or not spared.records:
         return None
-    return Backlog(
-        reader=spared.reader,
-        records=spared.records,
-        bytes=spared.bytes,
-        from_offset=spared.from_offset,
-        to_offset=spared.to_offset,
-    )
+    return {
+        "reader": spared.reader,
+        "records": spared.records,
+        "bytes": spared.bytes,
+        "from_offset": spared.from_offset,
+        "to_offset": spared.to_offset,
+    }
