@@ -7,18 +7,28 @@
 const OF_TAB = "highway-token";
 // A reverse proxy may serve several brokers under one origin, and each must get only its own token.
 const KEPT = `highway-token ${location.pathname}`;
+const ENTERED_AT = "highway-path"; // of the tab's own token
 const VISIT = `highway-visit ${location.pathname}`;
 
 // A kiosk browser may have no `localStorage`.
 export const canStay = () => Boolean(localStorage);
 
-export const currentToken = () => sessionStorage.getItem(OF_TAB) || localStorage?.getItem(KEPT);
+function ownToken() {
+  const path = sessionStorage.getItem(ENTERED_AT);
+  return path && path !== location.pathname ? null : sessionStorage.getItem(OF_TAB);
+}
+
+export const currentToken = () => ownToken() || localStorage?.getItem(KEPT);
 
 export const hasToken = () => Boolean(currentToken());
 
 function forgetOwnToken() {
-  sessionStorage.removeItem(OF_TAB);
-  sessionStorage.removeItem(VISIT);
+  for (const key of [OF_TAB, ENTERED_AT, VISIT]) sessionStorage.removeItem(key);
+}
+
+function keepOwnToken(token) {
+  sessionStorage.setItem(ENTERED_AT, location.pathname);
+  sessionStorage.setItem(OF_TAB, token);
 }
 
 function forgetTokens() {
@@ -29,7 +39,7 @@ function forgetTokens() {
 export function logIn(token, { stays }) {
   forgetTokens();
   if (stays) localStorage.setItem(KEPT, token);
-  else sessionStorage.setItem(OF_TAB, token);
+  else keepOwnToken(token);
   location.reload();
 }
 
@@ -45,7 +55,7 @@ export function logOut() {
 }
 
 function joinVisit() {
-  if (!canStay() || !sessionStorage.getItem(OF_TAB) || sessionStorage.getItem(VISIT)) return;
+  if (!canStay() || !ownToken() || sessionStorage.getItem(VISIT)) return;
   if (!localStorage.getItem(VISIT)) localStorage.setItem(VISIT, String(Math.random()));
   sessionStorage.setItem(VISIT, localStorage.getItem(VISIT));
 }
@@ -64,7 +74,7 @@ export function followOtherTabs() {
   leaveEndedVisit();
   joinVisit();
   const follow = ({ key }) => {
-    if (leaveEndedVisit() || (key === KEPT && !sessionStorage.getItem(OF_TAB))) location.reload();
+    if (leaveEndedVisit() || (key === KEPT && !ownToken())) location.reload();
   };
   addEventListener("storage", follow);
   addEventListener("pageshow", follow); // a page in the browser's cache for Back gets no events

@@ -101,9 +101,12 @@ def test_a_tab_with_its_own_login_keeps_it_and_does_not_fall_back_to_the_kept_on
     expect_logged_out(wall)
 
 
-def test_a_kept_token_is_not_sent_to_another_broker_behind_the_same_proxy(start):
+@pytest.mark.parametrize("stays", [True, False])
+def test_a_token_is_not_sent_to_another_broker_behind_the_same_proxy(start, stays):
     page = start()
-    log_in(page, "token", stays=True)
+    log_in(page, "token", stays=stays)
     page.route("**/other/**", lambda route: route.continue_(url=route.request.url.replace("/other/", "/")))
     page.goto("/other/#/alarms")
     expect_logged_out(page)
+    page.goto("/#/alarms")
+    expect_logged_in(page)
