@@ -202,6 +202,21 @@ def test_with_logins_one_device_of_a_shared_user_is_banned_and_listed_as_banned(
         assert return_code(other, "pump-2", **broker.logins["fleet"]) == 0
 
 
+def test_a_sensors_page_bans_its_client_id_and_spares_the_user(broker, visit):
+    with broker.dial("devices") as device:
+        device.login("tank-1", **broker.logins["fleet"])
+        device.publish("tank/1", b"1")
+    page = visit("log/rest/tank%2F1", width=390)
+    expect(page.get_by_role("button", name="Ban user")).to_be_in_viewport(ratio=1)
+    page.once("dialog", lambda dialog: dialog.accept("stolen"))
+    page.get_by_role("button", name="Ban client id").press("Enter")
+    expect(page.locator("#sensor-alarms")).to_contain_text("The client id tank-1 has been banned")
+    expect(page.locator(".sensor .bans")).to_have_count(0)
+    for client_id, is_accepted in ("tank-1", False), ("tank-2", True):
+        with broker.dial("devices") as device:
+            assert (return_code(device, client_id, **broker.logins["fleet"]) == 0) == is_accepted
+
+
 def test_the_api_offers_the_ban_of_a_users_device_unless_the_broker_chose_its_id(broker):
     for topic, client_id in ("probe/named", "probe-1"), ("probe/unnamed", ""):
         with broker.dial("devices") as device:
