@@ -2,7 +2,7 @@
 // #/log/LOG/TOPIC?period=&from=&until=&step=&aggregate=&equals=&time_zone=&day_start=&decimal=&topic=&field=&topic=&field=
 
 // These URL parameters match those of the history API. `period`, such as last-month, replaces `from` and `until`.
-// `decimal` is the decimal mark of a downloaded table: point or comma.
+// `decimal` is the decimal mark of the readings and their downloads: point or comma.
 const SETTINGS = ["period", "from", "until", "step", "aggregate", "equals", "time_zone", "day_start", "decimal"];
 
 function decoded(part) {

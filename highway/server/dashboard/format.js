@@ -1,6 +1,7 @@
 // Formats numbers, sizes and times.
 
 import { nowMs } from "./clock.js";
+import { pageMark } from "./zone.js";
 
 export function number(value) {
   return Math.round(value).toLocaleString("en-US");
@@ -49,7 +50,7 @@ export function reading(value) {
   return value.toLocaleString("en-US", magnitude >= 1e5 ? { maximumFractionDigits: 3 } : { maximumSignificantDigits: 8 });
 }
 
-// Rewrites a formatted number for a chart's decimal mark. With a comma, a narrow space groups the digits, because the
+// Rewrites a formatted number for a decimal mark. With a comma, a narrow space groups the digits, because the
 // rest of the page has decimal points, beside which 4.380 would be ambiguous.
 export const withMark = (text, mark) => (mark === "," ? text.replaceAll(",", "\u202f").replaceAll(".", ",") : text);
 
@@ -89,7 +90,7 @@ export const roundedText = (text, field) => (/[.e]/i.test(text) && Number.isFini
 export function valueText({ field, value, text, unit, thresholds = [] }, alarms) {
   if (typeof value !== "number") return text;
   const limits = alarms.filter((alarm) => alarm.field === field).map(({ limit }) => limit);
-  return roundedText(text, { unit, thresholds: [...thresholds, ...limits] });
+  return withMark(roundedText(text, { unit, thresholds: [...thresholds, ...limits] }), pageMark());
 }
 
 // Formats axis labels at full precision, because rounding could give neighbouring ticks the same label.

@@ -1,6 +1,8 @@
 // The time zone and the decimal mark of a view. Both are in its address, so that a shared link has the same steps,
 // labels and downloads everywhere. A "local ms" is a wall-clock time in the zone, written as if it were in UTC.
 
+import { currentView } from "./address.js";
+
 const MINUTE_MS = 60_000;
 const DAY_MS = 86_400_000;
 const formats = new Map(); // zone -> Intl.DateTimeFormat, which is slow to create; null for an unknown zone
@@ -27,6 +29,9 @@ const OWN_DECIMAL = (1.5).toLocaleString(navigator.language).includes(",") ? "co
 export const zoneOf = (view) => (isKnownZone(view.time_zone) ? view.time_zone : OWN_ZONE);
 
 export const decimalMarkOf = (view) => ((view.decimal || OWN_DECIMAL) === "comma" ? "," : ".");
+
+// The decimal mark of the readings outside a chart: that of the page's chart, or else the browser's.
+export const pageMark = () => decimalMarkOf(currentView());
 
 // Returns a view that names what it would otherwise take from the browser. The decimal mark is part of a report, which has steps.
 export function pinned(view) {

@@ -24,6 +24,7 @@ TOPICS = [
     {"topic": "door/words", "log": "words", "fields": ["contact"], **DATED},
     {"topic": "door/typed", "log": "typed", "fields": {"contact": {"type": "boolean"}}, **DATED},
     {"topic": "probe", "log": "probe", "fields": {"temp": {"valid": [-40, 80]}}, **DATED},
+    {"topic": "boiler", "log": "boiler", "fields": {"kw": {"alarm": {"above": 100}}}},
     {"topic": "#", "log": "other", **DATED},
 ]
 HALL = [f"factory/building-{number}/ground-floor/production-hall/air" for number in range(8)]
@@ -228,6 +229,20 @@ def test_the_chart_and_the_list_follow_the_decimal_mark(page):
     expect(page.locator(".legend .total")).to_have_text("4\u202f380,75")
     assert tip_at(page, 0.1).endswith(": 4 380,75, partial step")
     assert {"4\u202f380,75*", "4\u202f000"} <= set(page.evaluate("[...drawnTexts]"))
+
+
+def test_the_last_values_follow_the_decimal_mark_but_a_text_does_not(broker, tab, http_port):
+    publish(broker, "boiler", [{"kw": 4380.0, "version": "1.10"}])
+    with viewer(tab.context.browser, http_port, "UTC", "de-DE") as page:
+        page.goto("/#/alarms")
+        expect(page.locator("tbody tr", has_text="boiler")).to_contain_text("4 380")
+        page.goto("/#/sensors?search=boiler")
+        expect(page.locator("[data-field=kw] b")).to_have_text("4 380")
+        expect(page.locator(".trend")).to_contain_text("4 380")
+        page.goto("/#/log/boiler/boiler")
+        expect(page.locator("#values b")).to_have_text(["4 380", "1.10"])
+        drawn(page).select_option("#decimal-mark", ".")
+        assert page.locator("#values b").all_text_contents() == ["4,380", "1.10"]
 
 
 def test_a_state_is_not_compared_with_an_added_field(page):
