@@ -88,7 +88,7 @@ export const roundedText = (text, field) => (/[.e]/i.test(text) && Number.isFini
 // Formats a last value from the API. Only numbers are rounded, so a text such as the version "1.10" is unchanged.
 // `alarms` are the sensor's open ones, which have the thresholds of a gateway's rules.
 export function valueText({ field, value, text, unit, thresholds = [] }, alarms) {
-  if (typeof value !== "number") return text;
+  if (typeof value !== "number") return stateName(text);
   const limits = alarms.filter((alarm) => alarm.field === field).map(({ limit }) => limit);
   return withMark(roundedText(text, { unit, thresholds: [...thresholds, ...limits] }), pageMark());
 }

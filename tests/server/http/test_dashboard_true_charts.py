@@ -245,6 +245,11 @@ def test_the_last_values_follow_the_decimal_mark_but_a_text_does_not(broker, tab
         assert page.locator("#values b").all_text_contents() == ["4,380", "1.10"]
 
 
+def test_an_empty_last_value_is_named_as_in_the_chart(page):
+    page.goto(f"/#/log/press/press%2Ffault?{days(3)}&field=fault")
+    expect(page.locator("#values [data-field=fault] b, #last-value")).to_have_text(["(empty)", "(empty)"])
+
+
 def test_a_state_is_not_compared_with_an_added_field(page):
     page.goto(f"/#/log/press/press%2Fa?{days(3)}&field=state&step=1d&aggregate=hours&equals=RUN")
     expect(page.locator(".legend .total")).to_have_text(["27.17"])
