@@ -40,7 +40,9 @@ class UntunedClusterSite(OnCluster, UntunedSite):
 
     def _let_retention_work(self):
         self.wait(*self.retention_pauses_s)
-        if self.keeping.unawaited_logs():  # otherwise, the pause would only cost polls
+        paused_for = set()
+        while new := set(self.keeping.unawaited_logs()) - paused_for:  # a log's last session may end during a pause
+            paused_for |= new
             self.wait(SPARED_LOOK_S)
         self.keeping.check_kept()
 
