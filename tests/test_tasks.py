@@ -174,7 +174,7 @@ REPEATED = {
     "expiry of sessions": "highway.broker.broker.Broker._expire",
     "tell gateways the time": "highway.broker.connections.gateway_clocks.GatewayClocks.tell",
     "look for breaks": "highway.broker.operations.broker_uptime.Uptime._look_for_break",
-    "retention": "highway.storage.engine.Storage._reap",
+    "retention": "highway.storage.log.retention.Reaper.run",
     "take samples": "highway.server.http.measurements.sampler.Sampler._sampled",
 }
 INTERVALS = (

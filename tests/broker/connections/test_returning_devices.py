@@ -1,9 +1,12 @@
 """A returning device gets no more than the window of its listener, and gets it before the answers to its packets."""
 
+from unittest.mock import patch
+
 import pytest
 
 from highway.broker.logs import backlog_refills
 from highway.broker.sessions.recipient import MAX_HOLD_S
+from highway.storage.log.log import Log
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
 
@@ -66,8 +69,8 @@ class SlowDisk:
         send_commands(harness, missed, retain=retain)
         harness.restart()
         self._reads = []
-        for log in harness.storage.logs.values():
-            log.load = lambda *read, log=log: self._reads.append((log, read))
+        self._holding = patch.object(Log, "load", lambda *read: self._reads.append(read))
+        self._holding.start()
 
     def wake(self, *sent):
         sensor = self.harness.connect("sensor", clean=False)
@@ -76,11 +79,16 @@ class SlowDisk:
         return sensor
 
     def finish(self):
-        for log in self.harness.storage.logs.values():
-            del log.load
-        for log, read in self._reads:
-            log.load(*read)
+        self._holding.stop()
+        for read in self._reads:
+            Log.load(*read)
         self.harness.settle()
+
+
+@pytest.fixture(autouse=True)
+def _no_disk_stays_slow():
+    yield
+    patch.stopall()
 
 
 @pytest.mark.slow

@@ -605,13 +605,13 @@ def test_a_message_that_many_sessions_have_not_acknowledged_is_stored_once(harne
     command(harness, b"open")
     for peer in peers:
         peer.drop()
-    keys, put = [], harness.storage.put
+    keys, put = [], type(harness.storage).put
 
-    def noting(puts, *args, **options):
+    def noting(storage, puts, *args, **options):
         keys.extend(key for key, _ in puts if key.startswith(b"k/"))
-        return put(puts, *args, **options)
+        return put(storage, puts, *args, **options)
 
-    monkeypatch.setattr(harness.storage, "put", noting)
+    monkeypatch.setattr(type(harness.storage), "put", noting)
     flood(harness)
     assert len(keys) == 1
     assert wake(harness, "door7") == ([b"open"], False)

@@ -26,7 +26,7 @@ def _kill_after(last_write):
             core.store(puts)
             if puts and next(writes) == last_write:
                 core.storage.after(Durability.SAFE, lambda *_: os.kill(os.getpid(), signal.SIGKILL))
-                core.storage.put = lambda *_, **__: None
+                type(core.storage).put = lambda *_, **__: None
 
         create(renames, SimpleNamespace(storage=core.storage, store=store))
 

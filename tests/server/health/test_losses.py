@@ -82,7 +82,7 @@ def test_looking_at_a_known_loss_writes_nothing(site):
         wait_until(lambda: site.settled_mails(words))
 
         def look():
-            with site.patched(site.core.storage, "put", lambda puts, *_, **__: written.extend(puts)):
+            with site.patched(type(site.core.storage), "put", lambda _storage, puts, *_, **__: written.extend(puts)):
                 site.reloader.bridges.by_name["billing"].positions.store()
                 site.watch._look()
                 site.health.findings()

@@ -9,6 +9,7 @@ from highway.sinks.unpack.origins import origin_of
 from highway.sinks.unpack.readings import ReadingKind, SensorMessage
 from highway.sinks.unpack.writer import UnpackWriter
 from highway.storage import Durability
+from highway.storage.log.log import Log
 from tests.broker.harness import BrokerHarness
 
 
@@ -32,11 +33,15 @@ def test_a_failed_append_is_made_up_for_also_if_the_other_log_once_had_its_topic
         harness.settle()
         return is_new
 
-    def refuse(*_):
-        raise StorageError("no room")
+    def refuse(log, *arguments):
+        if log.name == failing:
+            raise StorageError("no room")
+        return append(log, *arguments)
+
+    append = Log.append
 
     with monkeypatch.context() as patch:
-        patch.setattr(feeds[failing].log, "append", refuse)
+        patch.setattr(Log, "append", refuse)
         with pytest.raises(StorageError):
             write()
     assert [write(), write()] == [True, False]
