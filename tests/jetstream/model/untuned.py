@@ -12,6 +12,7 @@ from tests.jetstream.model.rules import ELECT
 
 SETUPS = dictionaries(rules.FILES | rules.SPACES | {"nodes": one_of(2, 2, 3), "lagging_replicas": BOOLEANS})
 SPARED_LOOK_S = 33  # a log that has spared a backlog is looked at again after this time
+WATCH_S = 11
 LOSE_NODE = step("lose_node", one_of(0, 1, 2), one_of(0, 0, TAKEOVER_S))
 GROUPS = (
     *rules.GROUPS,
@@ -40,10 +41,11 @@ class UntunedClusterSite(OnCluster, UntunedSite):
 
     def _let_retention_work(self):
         self.wait(*self.retention_pauses_s)
-        paused_for = set()
-        while new := set(self.keeping.unawaited_logs()) - paused_for:  # a log's last session may end during a pause
-            paused_for |= new
-            self.wait(SPARED_LOOK_S)
+        # Meanwhile, a log's last session may end, or return from a lost node.
+        waited_s = dict.fromkeys(self.keeping.unawaited_logs(), 0)
+        while waited_s and max(waited_s.values()) < SPARED_LOOK_S:
+            self.wait(WATCH_S)
+            waited_s = {log: waited_s.get(log, -WATCH_S) + WATCH_S for log in self.keeping.unawaited_logs()}
         self.keeping.check_kept()
 
     def lose_node(self, number, downtime_s):

@@ -195,7 +195,7 @@ class Run(ExitStack):
             book.bar(role, book.messages, "is for a removed bridge or sink")
         self.targets.switch(UP)
         for reader in forwarders.values():
-            if reader.kind == "unpack":
+            if reader.noun == "sink":  # the paused `unpack` sink may have been renamed to any other
                 site.must(site.first, "sink", "resume", reader.name)
             site.must(site.first, reader.noun, "retry", reader.name)
         self.traffic.wake_session()
