@@ -41,7 +41,10 @@ class UntunedClusterSite(OnCluster, UntunedSite):
 
     def _let_retention_work(self):
         self.wait(*self.retention_pauses_s)
-        # Meanwhile, a log's last session may end, or return from a lost node.
+        nodes = self.harness.nodes
+        if self.keeping.unawaited_logs() and len(nodes[0].storage.cluster.others()) >= len(nodes):
+            self.wait(TAKEOVER_S)  # no node has the sessions of a lost one yet
+        # Meanwhile, a log's last session may end.
         waited_s = dict.fromkeys(self.keeping.unawaited_logs(), 0)
         while waited_s and max(waited_s.values()) < SPARED_LOOK_S:
             self.wait(WATCH_S)
