@@ -10,7 +10,7 @@ Owner: the event loop.
 from dataclasses import dataclass
 
 from .connection import BridgeConnection
-from .outbound import Flight, Outbound
+from .outbound import InflightPublish, Outbound
 
 # An acknowledgement counts as lost after this many answered pings, sent `Watchdog.limit_s` apart. The first PINGRESP
 # proves that the message has arrived, and the second that the other broker has had time to acknowledge it.
@@ -33,7 +33,9 @@ class Watchdog:
 
     def __init__(self, timeout_s: float) -> None:
         self.limit_s = timeout_s
-        self.overdue: Flight | None = None  # the PUBLISH that timed out; `limit_s` stays raised until it is done
+        self.overdue: InflightPublish | None = (
+            None  # the PUBLISH that timed out; `limit_s` stays raised until it is done
+        )
         self._timeout_s = self._least_s = timeout_s
         self._began_at = self._received_at = 0.0
         self._delivered = self._received = 0

@@ -27,7 +27,7 @@ OPEN_WINDOW_ROUNDS = 10
 MAX_ROUNDS = 1000
 
 
-class PingPatience(NamedTuple):
+class QuietPeriod(NamedTuple):
     """How long to keep pinging before the other broker's queue counts as empty."""
 
     # The pause between pings, needed because a broker may answer a ping while it reads messages from disk.
@@ -36,15 +36,15 @@ class PingPatience(NamedTuple):
 
 
 # Assuming too early that the backlog has ended could lose a reading. For retained copies, it only causes a duplicate.
-FOR_BACKLOG = PingPatience(pause_s=0.1, quiet_rounds=4)
+FOR_BACKLOG = QuietPeriod(pause_s=0.1, quiet_rounds=4)
 # A busy Highway may answer the first ping before it sends the copies, in the next turn of its event loop.
-FOR_COPIES = PingPatience(pause_s=0, quiet_rounds=2)
+FOR_COPIES = QuietPeriod(pause_s=0, quiet_rounds=2)
 
 
 @dataclass(slots=True)
 class _Wait:
     then: Callable[[bool], None]
-    patience: PingPatience
+    patience: QuietPeriod
     received: int  # `RemoteQueue.received` at the end of the last round trip
     rounds: int = 0
     quiet_rounds: int = 0
@@ -91,7 +91,7 @@ class RemoteQueue:
         self._unreleased -= completed
         self._acknowledged += len(completed)
 
-    def when_empty(self, patience: PingPatience, then: Callable[[bool], None]) -> None:
+    def when_empty(self, patience: QuietPeriod, then: Callable[[bool], None]) -> None:
         """Call `then` with True once the queue is empty, or False after MAX_ROUNDS; never if the connection ends."""
         self._ping(_Wait(then, patience, self.received))
 

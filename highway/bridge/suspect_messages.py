@@ -20,7 +20,7 @@ from highway.forwarding.readers import SourceReader
 from highway.mqtt import PINGREQ
 
 from .connection import BridgeConnection, ConnectionFailedError
-from .outbound import Flight, Outbound
+from .outbound import InflightPublish, Outbound
 
 MAX_STRIKES = 6  # a suspect message counts as refused after it has ended this many consecutive connections
 RETRY_STRIKES = 2  # the same for a retry: one connection without the load test, and one with it
@@ -34,7 +34,7 @@ class RefusalDetector:
     def __init__(self, prompt_s: float) -> None:
         """A disconnect is a refusal only within `prompt_s` of a message's arrival. Later ones may be overload."""
         self._prompt_s = prompt_s
-        self._suspect: Flight | None = None
+        self._suspect: InflightPublish | None = None
         self._strikes = 0
         self._is_checked = False  # whether this connection has proved healthy
         # The monotonic deadline for a disconnect to count as a refusal; None if the link's speed wasn't measured.

@@ -24,7 +24,7 @@ from highway.broker.core import Core, Puts
 from highway.foundations.stored_keys import BRIDGE_FETCHED, FORMER_READER, FORWARDING_POSITION, Trait, prefixes_with
 
 from .filter_periods import FilterPeriod, FilterPeriods, Selector
-from .positions import Memory, Positions
+from .positions import ForwarderState, Positions
 
 _RENAMED = FORMER_READER + b"r\0"
 _ID_NAME = FORMER_READER + b"i\0"
@@ -39,10 +39,10 @@ class Renamed(NamedTuple):
     has_followed: bool = False  # `new` has run with all topics of the old name ever since it was added
 
 
-def stored_memory(core: Core, name: str) -> Memory | None:
+def stored_memory(core: Core, name: str) -> ForwarderState | None:
     """Return the stored state of a bridge or sink; None if it has never run."""
     stored = core.storage.meta.get(FORWARDING_POSITION + name.encode())
-    return None if stored is None else Memory(**json.loads(stored))
+    return None if stored is None else ForwarderState(**json.loads(stored))
 
 
 def stored_selectors(core: Core, name: str) -> list[Selector]:

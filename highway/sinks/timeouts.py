@@ -10,7 +10,7 @@ MAX_FACTOR = 16  # maximum multiple of the configured timeout; with more, a dead
 _PIECE_BYTES = 64 * 1024
 
 
-class Patience:
+class AdaptiveTimeout:
     """An adaptive timeout that restarts whenever data is sent. It doubles on expiry, and halves after a fast write."""
 
     def __init__(self, timeout_ms: int) -> None:

@@ -19,7 +19,7 @@ from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 
 from highway.broker.extensions import generations
 from highway.broker.logs.removed_logs import Removed
-from highway.forwarding.positions import Memory
+from highway.forwarding.positions import ForwarderState
 from highway.forwarding.readers import RangeReader, SourceTrack
 from highway.foundations.record_fields import COMMIT_MS, OFFSET
 from highway.storage import Record
@@ -36,7 +36,7 @@ class WriteProgress:
     """Tracks which messages the database has, during one connection. The module docstring explains the marks."""
 
     def __init__(
-        self, target: Target | MarkedTarget, sink: str, known: generations.Generations, memory: Memory
+        self, target: Target | MarkedTarget, sink: str, known: generations.Generations, memory: ForwarderState
     ) -> None:
         self._target = target
         self._has_marks = isinstance(target, MarkedTarget)

@@ -34,7 +34,7 @@ def last_level(*spans):
             return search.last.fields["level"]
 
     async def complete(site, search):
-        async for _ in search_held(backwards.Backwards(site.broker.core, lambda: False), {TOPIC: search}):
+        async for _ in search_held(backwards.ReverseScan(site.broker.core, lambda: False), {TOPIC: search}):
             pass
 
     return asyncio.run(run())

@@ -11,7 +11,7 @@ from highway.broker.logs.delays import Span
 from highway.broker.logs.removed_logs import Removed
 from highway.config.topics.history import HistoryLimits
 from highway.forwarding.filter_periods import FilterPeriod, Selector
-from highway.forwarding.positions import Memory
+from highway.forwarding.positions import ForwarderState
 from highway.foundations.stored_keys import TABLE
 from highway.importing.migration.times import COMMIT_TIMES, dated
 from highway.server.history_holds import Decision, Hold
@@ -25,7 +25,9 @@ from highway.sinks.unpack.timeouts import Timeout
 def state_at(ms):
     """Return values whose commit times are all `ms`. No other number may change."""
     limits = HistoryLimits(7, 7)
-    memory = Memory(ms, lost=7, client_ids=[(0, "a"), (ms, "b")], upgraded_ms=ms, sought_ms=ms, seek_times_ms={"a": ms})
+    memory = ForwarderState(
+        ms, lost=7, client_ids=[(0, "a"), (ms, "b")], upgraded_ms=ms, sought_ms=ms, seek_times_ms={"a": ms}
+    )
     memory.filter_periods = [FilterPeriod(Selector(b"#", ()), ms, until_ms).as_stored() for until_ms in (ms, None)]
     memory.rejections = Rejections(7, ms, ms)
     return {

@@ -2,7 +2,7 @@
 
 import pytest
 
-from highway.server.cluster.roster import Seat, seated
+from highway.server.cluster.roster import Membership, joined
 from highway.server.health.kinds import ProblemKind
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 from tests.server.health import examples
@@ -11,7 +11,7 @@ from tests.sinks.mail_server import IGNORE_PGPY
 
 pytestmark = IGNORE_PGPY
 
-SEATS = {"retired": Seat("a", 1, has_stopped=True), "lost": Seat("b", 2), "running": Seat("c")}
+MEMBERSHIPS = {"retired": Membership("a", 1, has_stopped=True), "lost": Membership("b", 2), "running": Membership("c")}
 
 
 @pytest.mark.parametrize(
@@ -21,13 +21,13 @@ SEATS = {"retired": Seat("a", 1, has_stopped=True), "lost": Seat("b", 2), "runni
         ({}, "b", "lost"),
         ({}, "new machine", "lost"),
         ({}, "c", "lost"),
-        ({"restarting": Seat("d", 3, has_stopped=True)}, "new container", "restarting"),
-        ({"just killed": Seat("d")}, "new container", "just killed"),
+        ({"restarting": Membership("d", 3, has_stopped=True)}, "new container", "restarting"),
+        ({"just killed": Membership("d")}, "new container", "just killed"),
     ],
 )
-def test_a_starting_node_takes_its_own_seat_or_the_one_vacated_last(more, place, replaced):
-    before = SEATS | more
-    after = seated(before, "new", place, absent=before.keys() - {"running"})
+def test_a_starting_node_takes_its_own_membership_or_the_one_vacated_last(more, place, replaced):
+    before = MEMBERSHIPS | more
+    after = joined(before, "new", place, absent=before.keys() - {"running"})
     assert before.keys() ^ after.keys() == {"new", replaced}
 
 
@@ -38,12 +38,14 @@ def site(tmp_path, monkeypatch):
 
 
 def wait_for_roster(site, count):
-    """Wait until the cluster has so many members, and exactly these have a seat."""
+    """Wait until the cluster has so many members, and exactly these are in the roster."""
 
     def is_settled():
         members = {site.core.storage.node, *site.core.storage.cluster.others()}
-        seats = site.health._roster._seats()
-        return len(members) == count and members == {node for node, seat in seats.items() if seat.left_ms is None}
+        memberships = site.health._roster._memberships()
+        return len(members) == count and members == {
+            node for node, membership in memberships.items() if membership.left_ms is None
+        }
 
     wait_until(lambda: site.call(is_settled))
 
@@ -67,7 +69,7 @@ def test_only_a_killed_node_that_stays_away_is_lost_and_for_a_day_at_most(site, 
         (first_run,) = site.core.storage.cluster.others()
         second.kill()
         second.start()
-        wait_until(lambda: first_run not in site.health._roster._seats())
+        wait_until(lambda: first_run not in site.health._roster._memberships())
         expire_lease(site, first_run)
         wait_for_roster(site, 2)
         assert not site.found(ProblemKind.LOST_NODE)

@@ -115,7 +115,7 @@ def test_a_resumed_session_is_checked_again_exactly_when_a_date_has_passed(tmp_p
     monkeypatch.setattr(time, "time", lambda: later)
     certificates.fault_at_login("tls", resumed, 0)
     assert checked == ([] if what == "nothing" else [""])
-    assert (certificates.doubt_at_reload("tls", full, trust) is None) == (what == "nothing")
+    assert (certificates.chain_to_verify_at_reload("tls", full, trust) is None) == (what == "nothing")
 
 
 @pytest.mark.parametrize("keys", [{}, {"login": "password", "require_certificate": True}])

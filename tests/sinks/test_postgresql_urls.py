@@ -14,7 +14,7 @@ from highway.config.forwarders.postgresql_url import failover_dsns, translate_ur
 from highway.config.forwarders.sinks import PostgresqlSection
 from highway.errors import HighwayError
 from highway.sinks.postgresql_connection import open_connection
-from highway.sinks.timeouts import Patience
+from highway.sinks.timeouts import AdaptiveTimeout
 from tests.bridge.conftest import first_error
 from tests.harness.broker_process import ROOT, free_port
 from tests.harness.certificates import Authority
@@ -180,7 +180,7 @@ def test_channel_binding_works_through_a_pooler(database):
 
 def port_reached(url, password="secret", timeout_ms=3_600_000):
     async def ask():
-        connection = await open_connection(url, password, Patience(timeout_ms))
+        connection = await open_connection(url, password, AdaptiveTimeout(timeout_ms))
         try:
             return await connection.fetchval("SELECT inet_server_port()")
         finally:

@@ -13,7 +13,7 @@ from highway.sinks import database
 from highway.sinks.database import DatabaseSink
 from highway.sinks.sink import RefusedError, TargetError
 from highway.sinks.target import MarkedTarget
-from highway.sinks.timeouts import MAX_FACTOR, Patience
+from highway.sinks.timeouts import MAX_FACTOR, AdaptiveTimeout
 from highway.storage import Durability
 from tests.bridge.in_process import delete_everything, publish, remove_topic_logs, settled
 from tests.sinks.restarting import Restarting
@@ -177,13 +177,13 @@ def test_batches_shrink_after_a_failure_and_grow_again(harness, monkeypatch):
 
 def test_data_that_moves_is_progress_and_the_time_limit_grows_and_shrinks(monkeypatch):
     async def run():
-        loop, patience = asyncio.get_running_loop(), Patience(1000)
+        loop, timeout = asyncio.get_running_loop(), AdaptiveTimeout(1000)
         now = [0.0]
         monkeypatch.setattr(loop, "time", lambda: now[0])
 
         async def take(pieces, seconds):
-            async with patience.watch(is_write=True):
-                async for _ in patience.pieces(bytes(pieces << 16)):
+            async with timeout.watch(is_write=True):
+                async for _ in timeout.pieces(bytes(pieces << 16)):
                     now[0] += seconds
                     for _ in range(3):
                         await asyncio.sleep(0)
@@ -192,9 +192,9 @@ def test_data_that_moves_is_progress_and_the_time_limit_grows_and_shrinks(monkey
         for _ in range(10):
             with pytest.raises(TargetError, match="no progress"):
                 await take(1, 100)
-        assert patience.seconds == MAX_FACTOR
+        assert timeout.seconds == MAX_FACTOR
         for _ in range(10):
             await take(1, 0.1)
-        assert patience.seconds == 1
+        assert timeout.seconds == 1
 
     asyncio.run(run())

@@ -11,7 +11,7 @@ import pytest
 
 from highway.errors import DiskFailedError, DiskFullError
 from highway.storage import Durability, LogSettings, Storage
-from highway.storage.disk.pool import Mailbox
+from highway.storage.disk.pool import CallbackQueue
 from highway.storage.journal.turn_writer import PAUSE_S, SMALL_FRAME_BYTES
 from tests.harness.scheduler import ManualScheduler
 from tests.storage.harness import SMALL, StorageHarness
@@ -89,7 +89,7 @@ def test_a_frozen_disk_holds_up_only_the_acknowledgements(monkeypatch: pytest.Mo
 
 def test_an_awaited_answer_needs_no_turn_of_its_own_but_a_late_one_gets_it() -> None:
     loop, answers = Loop(None), []
-    mailbox = Mailbox(loop, inline=False)
+    mailbox = CallbackQueue(loop, inline=False)
     thread = threading.Thread(target=mailbox.post, args=(answers.append, "awaited"))
     assert mailbox.ask(lambda: (thread.start(), thread.join()), PATIENCE_S)
     assert not mailbox.ask(lambda: None, 0)

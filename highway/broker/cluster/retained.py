@@ -70,7 +70,7 @@ class SharedRetained(Retained):
     def _refresh(self) -> None:
         while self._stale:
             topic_name = self._stale.pop()
-            self._show(self._last_due(topic_name) or read_retained(self._core.storage.meta, topic_name))
+            self._make_visible(self._last_due(topic_name) or read_retained(self._core.storage.meta, topic_name))
 
     def set(self, message: Message, *, is_stored: bool = True) -> None:
         topic_name = message.topic_name
@@ -80,7 +80,7 @@ class SharedRetained(Retained):
             return
         self._due_to[message.log] = max(message.offset, self._due_to.get(message.log, -1))
         if (due := self._last_due(topic_name)) is not None:
-            self._show(due)
+            self._make_visible(due)
             self._due.add(topic_name)
             self._settle_later()
 
@@ -91,7 +91,7 @@ class SharedRetained(Retained):
         """
         return True
 
-    def _show(self, message: Message) -> None:
+    def _make_visible(self, message: Message) -> None:
         """Set a topic's retained message in memory.
 
         If an equal message is already in memory, keep that message. It may have a log offset that `message` lacks.
@@ -164,4 +164,4 @@ class SharedRetained(Retained):
         earlier = [one for changes in self._stored_changes(topic_name) for one in takewhile(is_replaced, changes)]
         self._core.store([retained_put(last), *(delayed_drop(one.log, one.offset) for one in earlier)])
         self._stored_changes(topic_name)
-        self._show(last)  # this also enforces the limits on retained messages, and may delete the message
+        self._make_visible(last)  # this also enforces the limits on retained messages, and may delete the message

@@ -107,10 +107,10 @@ class ConnectSteps:
         self._refusals = core.devices.refusals
         self._refresh_client = admission.refresh_client  # all logins share this one bound method
 
-    def introduce(self, client: Client, packet: ConnectPacket) -> bool:
+    def assign_client_id(self, client: Client, packet: ConnectPacket) -> bool:
         """Give a client its id. Return False if its connection is closed instead."""
         # [MQTT-3.1.3-6] If the client id is empty, the server assigns one; 5.0 [MQTT-3.1.3-7]: and returns it in CONNACK.
-        client.introduce(packet.client_id or f"{ASSIGNED_PREFIX}{uuid.uuid4()}", packet.protocol_version)
+        client.assign_client_id(packet.client_id or f"{ASSIGNED_PREFIX}{uuid.uuid4()}", packet.protocol_version)
         if packet.will is not None and packet.will.topic_name.startswith(CONTROL_TOPICS):
             # mosquitto receives control commands on this topic. Like mosquitto, close the connection without an answer.
             self._report_refusal(client, packet, "wills on $CONTROL topics are not allowed")
@@ -164,7 +164,7 @@ class ConnectSteps:
         client.authenticated(answer)
         if login.is_id_replaced or login.is_id_reserved:
             _check_length(login.client_id, "user name, which use_username_as_clientid makes the client id,")
-            client.introduce(login.client_id, client.version)
+            client.assign_client_id(login.client_id, client.version)
         if answer.observer is None:  # otherwise a plugin may still need the password
             login.forget_password()
         if packet.properties:

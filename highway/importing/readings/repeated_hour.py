@@ -13,7 +13,7 @@ from typing import NamedTuple
 from .table import UnusableFileError
 
 
-class Twofold(NamedTuple):
+class AmbiguousTime(NamedTuple):
     """A row whose local time occurs twice."""
 
     line: int
@@ -25,7 +25,7 @@ class RepeatedHours:
     """Resolves one sensor's ambiguous local times from the order of its rows."""
 
     def __init__(self) -> None:
-        self._by_day: defaultdict[date, list[Twofold]] = defaultdict(list)
+        self._by_day: defaultdict[date, list[AmbiguousTime]] = defaultdict(list)
         self._previous_ms: int | None = None
         self._oldest_ms: int | None = None  # the earliest time among the rows outside repeated hours
         self._direction = 0  # forward steps minus backward steps; negative if the newest row comes first
@@ -38,16 +38,16 @@ class RepeatedHours:
             self._direction += (first_ms > self._previous_ms) - (first_ms < self._previous_ms)
         self._previous_ms = first_ms
         if first_ms != second_ms:
-            self._by_day[day].append(Twofold(line, first_ms, second_ms))
+            self._by_day[day].append(AmbiguousTime(line, first_ms, second_ms))
         elif self._oldest_ms is None or first_ms < self._oldest_ms:
             self._oldest_ms = first_ms
 
-    def second_passes(self) -> Iterator[Twofold]:
+    def second_passes(self) -> Iterator[AmbiguousTime]:
         """Yield the rows that belong to the second occurrence of a repeated hour. Raises UnusableFileError."""
         for rows in self._by_day.values():
             yield from self._second_pass(rows if self._direction >= 0 else rows[::-1])
 
-    def _second_pass(self, rows: list[Twofold]) -> list[Twofold]:
+    def _second_pass(self, rows: list[AmbiguousTime]) -> list[AmbiguousTime]:
         steps_back = [index for index in range(1, len(rows)) if rows[index].first_ms < rows[index - 1].first_ms]
         if len(steps_back) > 1:
             what = "the time is ambiguous: this hour occurs twice when summer time ends, and its rows aren't in order"

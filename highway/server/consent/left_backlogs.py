@@ -2,7 +2,7 @@
 
 Their positions don't show that, because those of bridges and sinks stay stored for ever.
 
-    6/l NUL <name>    JSON: `Left`, without its `target`
+    6/l NUL <name>    JSON: `OrphanedBacklog`, without its `target`
     6/t NUL <name>    the `target`, which the previous release would refuse in that list
 """
 
@@ -17,7 +17,7 @@ _PREFIX = FORMER_READER + b"l\0"
 _TARGET = FORMER_READER + b"t\0"
 
 
-class Left(NamedTuple):
+class OrphanedBacklog(NamedTuple):
     """What is known about a removed name."""
 
     kind: str  # "bridge", "sink" or "group"
@@ -28,16 +28,18 @@ class Left(NamedTuple):
     target: str = ""  # a sink's fingerprint, if it is known
 
 
-def left_backlogs(core: Core) -> dict[str, Left]:
+def left_backlogs(core: Core) -> dict[str, OrphanedBacklog]:
     """Return the marked names. A group has its full name."""
     meta = core.storage.meta
-    marks = {key.removeprefix(_PREFIX): Left(*json.loads(value)) for key, value in sorted(meta.items(_PREFIX))}
+    marks = {
+        key.removeprefix(_PREFIX): OrphanedBacklog(*json.loads(value)) for key, value in sorted(meta.items(_PREFIX))
+    }
     return {
         name.decode(): one._replace(target=(meta.get(_TARGET + name) or b"").decode()) for name, one in marks.items()
     }
 
 
-def mark_left(core: Core, name: str, left: Left) -> None:
+def mark_left(core: Core, name: str, left: OrphanedBacklog) -> None:
     """Record that a removed name waits for the operator."""
     *mark, target = left
     core.store(

@@ -4,7 +4,7 @@ from abc import abstractmethod
 from typing import Any
 
 from .json_format import JsonFormat
-from .readings import MAX_READINGS, PackedMessage, UnfitError, Unpacked
+from .readings import MAX_READINGS, PackedMessage, Unpacked, UnpackError
 
 # One byte can become a Python object, and decoding blocks the event loop. AWS IoT Core has the same limit, so devices
 # that are built for it fit.
@@ -24,9 +24,9 @@ class BinaryFormat(JsonFormat):
 
     def _decode(self, message: PackedMessage, unpacked: Unpacked) -> None:
         if len(message.payload) > MAX_PAYLOAD_BYTES:
-            raise UnfitError(f"the payload has more than {MAX_PAYLOAD_BYTES:,} bytes, the limit for binary formats")
+            raise UnpackError(f"the payload has more than {MAX_PAYLOAD_BYTES:,} bytes, the limit for binary formats")
         self._add_readings(message, self._parse(message.payload), None, unpacked)
 
     @abstractmethod
     def _parse(self, payload: bytes) -> Any:
-        """Return a payload's content, made of JSON's types. Raises UnfitError."""
+        """Return a payload's content, made of JSON's types. Raises UnpackError."""

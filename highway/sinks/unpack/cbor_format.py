@@ -11,7 +11,7 @@ from .binary_format import CHECK_FORMAT, MAX_DEPTH, TOO_DEEP, BinaryFormat
 from .cbor_outline import check_outline
 from .floats import WHOLE_NUMBER_LIMIT
 from .json_values import INVALID_KEY, as_json_values, float32_pattern
-from .readings import UnfitError
+from .readings import UnpackError
 
 _FLOAT32 = float32_pattern(b"\xfa")
 _MAX_BIGNUM_BYTES = 16
@@ -31,9 +31,9 @@ class CborFormat(BinaryFormat):
         try:
             content = cbor2.load(stream, semantic_decoders=_TAG_DECODERS, max_depth=_MAX_DEPTH_WITH_TAGS)
         except cbor2.CBORDecodeError as error:
-            raise UnfitError(_reason_of(error)) from None
+            raise UnpackError(_reason_of(error)) from None
         if stream.tell() != len(payload):
-            raise UnfitError(f"the payload isn't valid CBOR: more bytes follow its first value; {CHECK_FORMAT}")
+            raise UnpackError(f"the payload isn't valid CBOR: more bytes follow its first value; {CHECK_FORMAT}")
         return as_json_values(content, payload, _FLOAT32)
 
 
@@ -41,7 +41,7 @@ def _reason_of(error: cbor2.CBORDecodeError) -> str:
     cause: BaseException = error
     while cause.__cause__ is not None:  # cbor2 wraps the errors of the tag decoders
         cause = cause.__cause__
-    if isinstance(cause, UnfitError):
+    if isinstance(cause, UnpackError):
         return str(cause)
     return TOO_DEEP if "nesting depth" in str(cause) else f"the payload isn't valid CBOR; {CHECK_FORMAT}"
 
@@ -56,15 +56,15 @@ def _untagged(content: Any, _is_key: bool) -> Any:  # noqa: FBT001
 def _unix_seconds(text: Any, _is_key: bool) -> float:  # noqa: FBT001
     moment = datetime.fromisoformat(text)
     if moment.tzinfo is None:
-        raise UnfitError("the payload has a timestamp without a time zone")
+        raise UnpackError("the payload has a timestamp without a time zone")
     return moment.timestamp()
 
 
 def _bignum(data: Any, is_key: bool) -> int:  # noqa: FBT001
     if is_key:  # unlike 64-bit integers, thousands of these can have the same hash
-        raise UnfitError(INVALID_KEY)
+        raise UnpackError(INVALID_KEY)
     if type(data) is not bytes or len(data) > _MAX_BIGNUM_BYTES:
-        raise UnfitError(f"the payload has a big number that is invalid, or longer than {_MAX_BIGNUM_BYTES} bytes")
+        raise UnpackError(f"the payload has a big number that is invalid, or longer than {_MAX_BIGNUM_BYTES} bytes")
     return int.from_bytes(data)
 
 
@@ -74,7 +74,7 @@ def _negative_bignum(data: Any, is_key: bool) -> int:  # noqa: FBT001
 
 def _decimal_fraction(parts: Any, _is_key: bool) -> float:  # noqa: FBT001
     if type(parts) is not list or list(map(type, parts)) != [int, int]:
-        raise UnfitError("the payload has an invalid decimal fraction")
+        raise UnpackError("the payload has an invalid decimal fraction")
     exponent, mantissa = parts
     rounded = float(f"{mantissa}e{exponent}")  # rounds correctly, and computes no huge power of ten
     if _EXACT_FLOAT_LIMIT <= abs(rounded) <= WHOLE_NUMBER_LIMIT:
@@ -85,7 +85,7 @@ def _decimal_fraction(parts: Any, _is_key: bool) -> float:  # noqa: FBT001
 
 
 def _refuse_reference(_content: Any, _is_key: bool) -> None:  # noqa: FBT001
-    raise UnfitError("the payload has references: turn off value sharing and string references in the encoder")
+    raise UnpackError("the payload has references: turn off value sharing and string references in the encoder")
 
 
 class _TagDecoders(dict[int, Callable[[Any, bool], Any]]):

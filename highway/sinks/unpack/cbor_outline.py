@@ -7,7 +7,7 @@ but refuses integer keys too, which devices use to save bytes.
 
 from .binary_format import MAX_CONTAINERS, MAX_DEPTH, MAX_VALUES, TOO_DEEP, TOO_MANY_CONTAINERS, TOO_MANY_VALUES
 from .json_values import INVALID_KEY
-from .readings import UnfitError
+from .readings import UnpackError
 
 # An item's first byte has its major type in three bits. The other five are a number below 24, or say how many bytes of
 # a number follow (RFC 8949, section 3).
@@ -32,7 +32,7 @@ _SCALAR_SIZES = [_scalar_size(first_byte) for first_byte in range(256)]
 
 
 def check_outline(payload: bytes) -> None:
-    """Raise UnfitError if a map or a list is a key, or if the payload is clearly beyond the limits.
+    """Raise UnpackError if a map or a list is a key, or if the payload is clearly beyond the limits.
 
     Malformed CBOR is left to cbor2, which stops at or before the place where this function does.
     """
@@ -68,14 +68,14 @@ def check_outline(payload: bytes) -> None:
 
         containers += 1
         if containers > MAX_CONTAINERS:
-            raise UnfitError(TOO_MANY_CONTAINERS)
+            raise UnpackError(TOO_MANY_CONTAINERS)
         if major_type == _TAG:  # its content follows, and takes its place
             continue
         if major_type >= _LIST and is_map and not remaining % 2:
-            raise UnfitError(INVALID_KEY)
+            raise UnpackError(INVALID_KEY)
         outer.append((remaining - 1, is_map))
         if len(outer) > MAX_DEPTH + 2:  # a decimal fraction is a list, and its mantissa may come in chunks
-            raise UnfitError(TOO_DEEP)
+            raise UnpackError(TOO_DEEP)
         is_map = major_type == _MAP
         if is_indefinite:
             remaining = _UNTIL_BREAK
@@ -83,4 +83,4 @@ def check_outline(payload: bytes) -> None:
             remaining = 2 * number if is_map else number
             declared_values += number
             if declared_values > MAX_VALUES:
-                raise UnfitError(TOO_MANY_VALUES)
+                raise UnpackError(TOO_MANY_VALUES)

@@ -8,7 +8,7 @@ from typing import Any
 
 from .binary_format import MAX_DEPTH, MAX_VALUES, TOO_DEEP, TOO_MANY_VALUES
 from .floats import shortest
-from .readings import UnfitError
+from .readings import UnpackError
 
 INVALID_KEY = "the payload has a key that JSON can't represent, such as a list"
 
@@ -26,19 +26,19 @@ def float32_pattern(marker: bytes) -> re.Pattern[bytes]:
 
 
 def as_json_values(content: Any, payload: bytes, float32: re.Pattern[bytes]) -> Any:
-    """Convert the decoded content of `payload` in place, and return it. Raises UnfitError."""
+    """Convert the decoded content of `payload` in place, and return it. Raises UnpackError."""
     # Almost any short text is a valid scalar: `0`, a common Last Will, is -17 in CBOR and 48 in MessagePack.
     if type(content) is not dict and type(content) is not list:
-        raise UnfitError("the payload is a single value, not a map or a list")
+        raise UnpackError("the payload is a single value, not a map or a list")
     count = 0
     floats: list[tuple[Any, Any, float]] = []  # shortening is slow, so it waits until the limits are checked
     containers: list[tuple[Any, int]] = [(content, 1)]  # with levels; the loop appends, which is faster than recursion
     for container, level in containers:
         count += len(container)
         if count > MAX_VALUES:
-            raise UnfitError(TOO_MANY_VALUES)
+            raise UnpackError(TOO_MANY_VALUES)
         if level > MAX_DEPTH:
-            raise UnfitError(TOO_DEEP)
+            raise UnpackError(TOO_DEEP)
         items: Any = _with_text_keys(container).items() if type(container) is dict else enumerate(container)
         for key, value in items:
             kind = type(value)
@@ -72,14 +72,14 @@ def _with_text_keys(container: dict[Any, Any]) -> dict[str, Any]:
 
 
 def as_key(key: object) -> str:
-    """Return the text for a key of a map. Raises UnfitError."""
+    """Return the text for a key of a map. Raises UnpackError."""
     if type(key) is int or type(key) is str:
         return str(key)
     if type(key) is bytes:
         return as_base64(key)
     if key is None or type(key) in (bool, float):
         return json.dumps(key)
-    raise UnfitError(INVALID_KEY)
+    raise UnpackError(INVALID_KEY)
 
 
 def as_base64(data: bytes) -> str:

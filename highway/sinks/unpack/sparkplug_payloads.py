@@ -15,8 +15,8 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.message import DecodeError
 
 from .floats import shortest
-from .readings import UnfitError
-from .template import MisfitError
+from .readings import UnpackError
+from .template import BadItemError
 
 MAX_METRICS = 50_000  # per message, including template members; a birth of this size takes up to a second
 MAX_NAME_CHARS = 1024
@@ -87,25 +87,25 @@ def _parse(message_name: str, data: bytes) -> Any:
     try:
         return _CLASSES[message_name].FromString(data)
     except DecodeError:
-        raise UnfitError("the payload isn't valid Sparkplug B") from None
+        raise UnpackError("the payload isn't valid Sparkplug B") from None
 
 
 def _parse_with_metrics(message_name: str, data: bytes) -> Any:
     if len(data) > MAX_METRICS * _LEAST_METRIC_BYTES and len(_parse("Outline", data).metrics) > MAX_METRICS:
-        raise UnfitError(_TOO_MANY)
+        raise UnpackError(_TOO_MANY)
     return _parse(message_name, data)
 
 
 def parse_payload(data: bytes) -> Any:
-    """Return the `Payload` of a message. Raises UnfitError."""
+    """Return the `Payload` of a message. Raises UnpackError."""
     payload = _parse_with_metrics("Payload", data)
     if payload.uuid == _COMPRESSED:
-        raise UnfitError("the payload is compressed: switch that off in the edge node")
+        raise UnpackError("the payload is compressed: switch that off in the edge node")
     return payload
 
 
 def metrics_in(payload: Any, names: dict[int, str], *, with_all: bool = False) -> Iterator[tuple[str | None, Any, int]]:
-    """Yield each metric with its name, and its own or its template's timestamp, or 0. Raises UnfitError.
+    """Yield each metric with its name, and its own or its template's timestamp, or 0. Raises UnpackError.
 
     `names` maps aliases to names; an unknown alias gives the name None. A template's members follow it, with names such
     as `motor/speed`, and inherit its historical flag. If `is_left_out` is true for a template, its members are yielded
@@ -113,7 +113,7 @@ def metrics_in(payload: Any, names: dict[int, str], *, with_all: bool = False) -
     """
     for count, found in enumerate(_named(payload.metrics, names, "", 0, 0, with_all=with_all), 1):
         if count > MAX_METRICS:
-            raise UnfitError(_TOO_MANY)
+            raise UnpackError(_TOO_MANY)
         yield found
 
 
@@ -125,14 +125,14 @@ def _named(
         if written := metric.name:
             name = prefix + written.decode(errors="replace")
             if len(name) > MAX_NAME_CHARS:
-                raise UnfitError(f"the name of a metric has more than {MAX_NAME_CHARS:,} characters")
+                raise UnpackError(f"the name of a metric has more than {MAX_NAME_CHARS:,} characters")
         else:
             name = names.get(metric.alias) if metric.HasField("alias") else None
         time_ms = metric.timestamp or outer_ms
         yield name, metric, time_ms
         if name is not None and metric.template_value and (with_all or not is_left_out(metric)):
             if depth == _MAX_TEMPLATE_DEPTH:
-                raise UnfitError(f"templates are nested more than {_MAX_TEMPLATE_DEPTH} deep")
+                raise UnpackError(f"templates are nested more than {_MAX_TEMPLATE_DEPTH} deep")
             template = _parse_with_metrics("Template", metric.template_value)
             if metric.is_historical:
                 for member in template.metrics:
@@ -142,7 +142,7 @@ def _named(
 
 
 def is_left_out(metric: Any) -> bool:
-    """Return whether a metric is null, isn't meant to be stored, or has a bad or stale value. Raises UnfitError."""
+    """Return whether a metric is null, isn't meant to be stored, or has a bad or stale value. Raises UnpackError."""
     if metric.is_null or metric.is_transient:
         return True
     if b"Quality" not in metric.properties:
@@ -200,7 +200,7 @@ def is_bad(metric: Any, datatype: int) -> bool:
 
 
 def value_of(metric: Any, datatype: int) -> object:
-    """Return a metric's value, converted to the `datatype` from its birth. Raises MisfitError.
+    """Return a metric's value, converted to the `datatype` from its birth. Raises BadItemError.
 
     Return None for a template, and for a value that is absent, null, transient, not finite or of bad quality.
     """
@@ -208,8 +208,8 @@ def value_of(metric: Any, datatype: int) -> object:
     if field is None or datatype == TEMPLATE or is_left_out(metric):
         return None
     if datatype not in _TYPES:
-        raise MisfitError("a metric is an array, a data set, bytes or a file, which the sink doesn't unpack")
+        raise BadItemError("a metric is an array, a data set, bytes or a file, which the sink doesn't unpack")
     fields, convert = _TYPES[datatype]
     if field not in fields:
-        raise MisfitError("the value of a metric doesn't have the type that its birth names")
+        raise BadItemError("the value of a metric doesn't have the type that its birth names")
     return convert(getattr(metric, field))

@@ -17,7 +17,7 @@ _TOO_MANY_DIGITS = 10**MAX_TOPIC_BYTES
 _TOO_LONG = f"the topic would have more than {MAX_TOPIC_BYTES} bytes"
 
 
-class MisfitError(Exception):
+class BadItemError(Exception):
     """One item of a message can't become a reading. The text says why, and quotes nothing of the message."""
 
 
@@ -34,7 +34,7 @@ class Template:
             self._levels.append((level.encode(), name, int(of_source[1]) if of_source else None))
 
     def fill(self, source_levels: list[str], value_of: Callable[[str], object]) -> bytes:
-        """Return the topic for the values of the placeholders. Raises MisfitError."""
+        """Return the topic for the values of the placeholders. Raises BadItemError."""
         levels = []
         for fixed, name, number in self._levels:
             if name is None:
@@ -50,7 +50,7 @@ class Template:
                 levels.append(_level(name, value))
         topic_name = b"/".join(levels)
         if len(topic_name) > MAX_TOPIC_BYTES:
-            raise MisfitError(_TOO_LONG)
+            raise BadItemError(_TOO_LONG)
         return topic_name
 
 
@@ -59,10 +59,10 @@ def _level(name: str, value: object) -> bytes:
         return b"true" if value else b"false"
     if isinstance(value, int):
         if abs(value) >= _TOO_MANY_DIGITS:
-            raise MisfitError(_TOO_LONG)
+            raise BadItemError(_TOO_LONG)
         return b"%d" % value
     if not isinstance(value, str) or not value:
-        raise MisfitError(f"{{{name}}} is missing, or is not a text, an integer or a boolean")
+        raise BadItemError(f"{{{name}}} is missing, or is not a text, an integer or a boolean")
     if len(value) > MAX_TOPIC_BYTES:
-        raise MisfitError(_TOO_LONG)
+        raise BadItemError(_TOO_LONG)
     return _percent_encoded(value)

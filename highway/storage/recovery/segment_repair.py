@@ -33,7 +33,7 @@ from .quarantine import Quarantine
 _logger = logging.getLogger(__name__)
 
 
-class Mended(NamedTuple):
+class RepairedSegment(NamedTuple):
     """A segment that was written again."""
 
     log_id: int
@@ -43,7 +43,7 @@ class Mended(NamedTuple):
 
 def mend_segments(
     filesystem: FileSystem, layout: Layout, logs: Mapping[int, RecoveredLog], scan: JournalScan
-) -> list[Mended]:
+) -> list[RepairedSegment]:
     """Repair damaged segments from the journal. If any were repaired, `logs` is stale and recovery must run again."""
     missing = {log_id: ranges for log_id, log in logs.items() if (ranges := _missing_ranges(log))}
     mended = []
@@ -55,7 +55,7 @@ def mend_segments(
         filesystem.sync_dir(layout.logs)
         for base, copies in _by_segment(log, batches).items():
             path = segment_path(directory, base)
-            mended.append(Mended(log_id, path, _write_again(filesystem, layout, log, path, copies)))
+            mended.append(RepairedSegment(log_id, path, _write_again(filesystem, layout, log, path, copies)))
             count = sum(batch.count for batch in copies)
             _logger.error("damaged or missing records restored from the journal: path=%s records=%d", path, count)
     return mended
@@ -141,7 +141,7 @@ def _write_again(
     return base, end
 
 
-def report_remaining_losses(log: RecoveredLog, mended: Mended) -> None:
+def report_remaining_losses(log: RecoveredLog, mended: RepairedSegment) -> None:
     """Record the offsets that a mended segment still lacks as lost, because its new file shows no sign of damage."""
     explained = [
         (0, log.state.log_start),

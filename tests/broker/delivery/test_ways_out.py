@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from highway.broker.delivery import live_messages
-from highway.broker.delivery.outlet import Outlet
+from highway.broker.delivery.send_batch import SendBatch
 from highway.broker.logs import subscription
 from highway.broker.logs.subscription import OPTION_FIELDS, DeliveryOptions
 from highway.broker.settings import KEYS_OF_LOGS, MailboxPattern, TopicEntry
@@ -23,7 +23,7 @@ TOPIC, PREFIX = "a/1", "a/"
 MANY = 40  # so many are encoded together
 SUBSCRIBERS = 5
 RETAIN_AS_PUBLISHED = 0x08
-PLACE = "the rule belongs in Outlet._add_examined, or for messages that no log holds in Outlet.add_message"
+PLACE = "the rule belongs in SendBatch._add_examined, or for messages that no log holds in SendBatch.add_message"
 STORED = "store the option in Subscriptions._row, and read it in _load_subscription"
 
 
@@ -168,14 +168,14 @@ every_way = pytest.mark.parametrize("name", WAYS)
 
 def watch(monkeypatch, name):
     """Return a list that gets the arguments of each call of a function."""
-    owner, calls = live_messages if name == "send_whole" else Outlet, []
+    owner, calls = live_messages if name == "send_whole" else SendBatch, []
     function = getattr(owner, name)
     monkeypatch.setattr(owner, name, lambda *arguments: calls.append(arguments) or function(*arguments))
     return calls
 
 
 def test_the_table_names_every_method_that_makes_packets():
-    methods = {name for name in vars(Outlet) if name.lstrip("_").startswith("add")} - {"add_notices"}
+    methods = {name for name in vars(SendBatch) if name.lstrip("_").startswith("add")} - {"add_notices"}
     assert methods | {"send_whole"} == {name for _, *names in WAYS.values() for name in names}
 
 
@@ -201,7 +201,7 @@ def test_an_option_that_the_shortcuts_do_not_know_has_every_message_examined(tmp
     calls = watch(monkeypatch, function)
     peer, published = way(Site(tmp_path, NO_OPTION))
     assert NO_OPTION.holds(peer.messages(), published)
-    assert len([outlet for outlet, *_ in calls if outlet.recipient is peer.client.recipient]) == published
+    assert len([send_batch for send_batch, *_ in calls if send_batch.recipient is peer.client.recipient]) == published
 
 
 def test_every_option_has_an_example():

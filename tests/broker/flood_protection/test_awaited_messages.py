@@ -253,7 +253,7 @@ def test_qos_0_copies_in_other_logs_of_an_entry_displace_no_command(tmp_path, mo
 
 def test_only_one_log_of_an_entry_has_a_filters_first_few_copies():
     waiters, copy = [copy_costs.Waiter(0, 0)], Copy((0, 1, 0, b"t", b"", b"x"), frozenset([b"#"]))
-    allowances = [copy_costs.Allowance(waiters, 0, Amount(count, count * 200)) for count in (0, 100)]
+    allowances = [copy_costs.ReaderQuota(waiters, 0, Amount(count, count * 200)) for count in (0, 100)]
     first, further = (allowance.admits(0) and allowance.take(copy) for allowance in allowances)
     assert first < 1 << 62 <= further
 

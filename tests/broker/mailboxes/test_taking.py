@@ -6,7 +6,7 @@ import pytest
 
 from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.mailboxes.addresses import Address
-from highway.broker.mailboxes.strangers import Withheld
+from highway.broker.mailboxes.withheld import Withheld
 from highway.foundations.stored_keys import COMMAND_DELIVERIES
 from tests.broker.mailboxes.mailbox_site import Site, got
 from tests.harness import packets, packets5
@@ -68,11 +68,11 @@ def test_a_stranger_is_listed_only_until_a_client_has_had_the_name(site, caplog)
     for name in ("known", "d1"):
         site.send(f"cmd/{name}/vent", "open")
         site.wake(f"asks-for-{name}", f"+/{name}/#")
-    assert list(site.mailboxes.strangers) == [Withheld(Address(is_user=False, name=b"d1"), "asks-for-d1", 1)]
+    assert list(site.mailboxes.withheld_subscribers) == [Withheld(Address(is_user=False, name=b"d1"), "asks-for-d1", 1)]
     assert "'d1'" in caplog.text
     assert "'known'" not in caplog.text
     site.connect("d1")
-    assert list(site.mailboxes.strangers) == []
+    assert list(site.mailboxes.withheld_subscribers) == []
 
 
 def test_a_user_name_counts_only_if_it_was_checked_where_names_are(tmp_path):

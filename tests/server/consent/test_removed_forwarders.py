@@ -37,7 +37,7 @@ from tests.sinks.conftest import web  # noqa: F401  a fixture
 # ruff: noqa: F811  the fixtures
 pytestmark = pytest.mark.slow
 FETCH = {"from": "commands/#", "direction": "in"}
-# The last release passes each stored key to `Memory`, which fails for an unknown one.
+# The last release passes each stored key to `ForwarderState`, which fails for an unknown one.
 MEMORY_KEYS = """created_ms is_paused subscriptions lost counts client_ids upgraded_ms sought_ms sought_logs marked_as receipt
 peers owes_retained filter_periods seek_times_ms sought_offsets rejections"""
 

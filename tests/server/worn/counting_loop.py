@@ -18,7 +18,7 @@ from types import SimpleNamespace
 
 from highway.clock import SystemClock
 from highway.storage import Storage
-from highway.storage.disk.pool import Mailbox
+from highway.storage.disk.pool import CallbackQueue
 from tests.harness.unsynced_disk import UnsyncedDisk
 
 CALL_S = 5e-6  # a very slow machine, so that a few hundred sessions already need several turns
@@ -128,7 +128,7 @@ class CountingLoop(asyncio.SelectorEventLoop):
             return SimpleNamespace(start=partial(self.run_in_executor, None, target, *args))
 
         monkeypatch.setattr(Storage, "open", open_without_threads)
-        monkeypatch.setattr(Mailbox, "post", lambda _, *call: self._turn(ACTIVITY.get(), *call))
+        monkeypatch.setattr(CallbackQueue, "post", lambda _, *call: self._turn(ACTIVITY.get(), *call))
         monkeypatch.setattr("highway.sinks.threads.threading", SimpleNamespace(Thread=thread))
 
     def run_in_executor(self, _executor, function, *args):

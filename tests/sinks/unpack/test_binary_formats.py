@@ -15,7 +15,7 @@ from highway.sinks.unpack.cbor_format import CborFormat
 from highway.sinks.unpack.cbor_outline import check_outline
 from highway.sinks.unpack.floats import shortest
 from highway.sinks.unpack.protobuf_format import ProtobufFormat
-from highway.sinks.unpack.readings import UnfitError
+from highway.sinks.unpack.readings import UnpackError
 from highway.sinks.unpack.sparkplug_payloads import parse_payload, value_of
 from tests.fuzz.binary_payloads import ZEROS, decoder_of, nested, node_class, random_cbor, unpack_with
 from tests.fuzz.decoders import readings_of
@@ -141,7 +141,7 @@ def test_the_outline_of_cbor_finds_a_list_as_a_key_after_any_valid_value():
         value, _ = random_cbor(random.Random(seed))
         for start in b"\xa2", b"\xbf":
             check_outline(start + b"\x01" + value + b"\x02\x80\xff")
-            with pytest.raises(UnfitError, match="has a key"):
+            with pytest.raises(UnpackError, match="has a key"):
                 check_outline(start + b"\x01" + value + b"\xc6\x80\x02\xff")
 
 

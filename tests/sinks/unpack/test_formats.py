@@ -24,7 +24,7 @@ def test_items_without_a_valid_topic_are_counted_and_the_others_go_on():
     ids = [None, "", {}, 1.5, ["a"], "x" * 253, "%" * 90, 10**300, "a/b+#%\0é", -7]
     unpacked = unpack_json(json.dumps({"vals": [{"id": one} for one in ids]}).encode())
     assert [topic for topic, _ in readings_of(unpacked)] == ["out/a%2Fb%2B%23%25%00é", "out/-7"]
-    assert unpacked.misfits == 8
+    assert unpacked.bad_items == 8
 
 
 def test_a_boolean_fills_a_placeholder():
@@ -41,7 +41,7 @@ def test_the_items_of_an_object_have_their_keys_and_the_fields_beside_it():
 @pytest.mark.parametrize("sent", [b'{"seq": 7, "vals": []}', b'{"vals": {}}'])
 def test_a_message_without_items_is_no_fault(sent):
     unpacked = unpack_json(sent)
-    assert (unpacked.readings, unpacked.misfits, unpacked.reason) == ([], 0, "")
+    assert (unpacked.readings, unpacked.bad_items, unpacked.reason) == ([], 0, "")
 
 
 def test_without_each_the_payload_stays_unchanged():
@@ -109,7 +109,7 @@ INVALID_VALUES = ["NaN", "1e999", "1_0", "-1u", "1.5i", "yes", "9223372036854775
 @pytest.mark.parametrize("line", INVALID_SHAPES + [f"m x={one}" for one in INVALID_VALUES], ids=lambda line: line[:30])
 def test_an_invalid_line_is_counted_and_the_others_go_on(line):
     unpacked = unpack_lines(f"a x=1\n{line}\nb x=2".encode(), "out/{measurement}")
-    assert ([topic for topic, _ in readings_of(unpacked)], unpacked.misfits) == (["out/a", "out/b"], 1)
+    assert ([topic for topic, _ in readings_of(unpacked)], unpacked.bad_items) == (["out/a", "out/b"], 1)
 
 
 def test_too_many_lines_are_refused_also_if_they_are_invalid():
@@ -211,7 +211,7 @@ def test_metrics_without_a_value_are_left_out_and_unknown_ones_are_counted(node)
         metric("raw", BYTES, b""),
     ]
     unpacked = node.unpack("NDATA/n", payload(metric(None, FLOAT, 21.3, alias=0), *left_out, *unknown))
-    assert (readings_of(unpacked), unpacked.misfits) == ([("out/n", {"t": 21.3, "time": NOW_MS})], 4)
+    assert (readings_of(unpacked), unpacked.bad_items) == ([("out/n", {"t": 21.3, "time": NOW_MS})], 4)
 
 
 def test_members_of_templates_and_the_names_of_the_sink_become_fields(node):

@@ -35,7 +35,7 @@ class Reason(Enum):
     PARKED = auto()
 
 
-class OwedOffsets:
+class PendingOffsets:
     """The owed offsets of one group in one log. Others may read `queue` and `parked`, but not change them."""
 
     __slots__ = ("_aside", "_at_hand", "parked", "queue")

@@ -31,7 +31,7 @@ class MessageRate:
         return self.per_second * share_kept
 
 
-class WorkAhead:
+class Prefetch:
     """Tracks a member's unacknowledged group messages on this connection, and its acknowledgement rate."""
 
     __slots__ = ("_acknowledged", "_ahead_s", "_packet_ids", "_recipient", "_without_id")

@@ -48,7 +48,7 @@ async def try_sink(api: Api, request: web.Request) -> web.Response:
             {"topic": topic_name.decode(), "payload": payload.decode(errors="replace")}
             for topic_name, payload, *_ in unpacked.readings
         ],
-        "unconverted": unpacked.misfits,
+        "unconverted": unpacked.bad_items,
         "reason": unpacked.reason or None,
     }
     return web.json_response(found)

@@ -45,7 +45,7 @@ _PART_BYTES = 4096
 _ACKNOWLEDGING: Final = BridgeKind.ACKNOWLEDGING  # attributes of an enum are slow
 
 
-class Outlet:
+class SendBatch:
     """Collects packets to send to one client together. The caller must call `flush` once, after adding them all."""
 
     __slots__ = ("_parts", "_payload_bytes", "_prompt_parts", "count", "has_qos_2", "recipient", "size")
@@ -74,7 +74,7 @@ class Outlet:
             self.recipient.send(data, self.count, self._payload_bytes, has_qos_2=self.has_qos_2, give_back=give_back)
 
     def flush_part(self) -> None:
-        """Send the packets so far, and start again with an empty outlet."""
+        """Send the packets so far, and start again with an empty send_batch."""
         self.flush()
         self._parts.clear()
         self.count = self.size = self._payload_bytes = self._prompt_parts = 0
@@ -91,7 +91,7 @@ class Outlet:
     def add(self, online: OnlineReader, cursor: Cursor, records: Iterable[Record], budget: int = NO_LIMIT) -> int:
         """Add the packets for records of a log; return how many records were added, skipped for good or didn't match.
 
-        The remaining records must wait. Adding stops early once the outlet holds `budget` bytes.
+        The remaining records must wait. Adding stops early once the send_batch holds `budget` bytes.
         """
         recipient, options_by_topic = self.recipient, online.options_by_topic
         inflight, is_mqtt_5 = recipient.inflight, recipient.version == V5
@@ -375,15 +375,15 @@ class Outlet:
 
 
 def send_message(recipient: Recipient, message: Message, options: DeliveryOptions) -> bool:
-    """Send one message that no log holds; see `Outlet.add_message`."""
-    outlet = Outlet(recipient)
-    is_handled = outlet.add_message(message, options)
-    outlet.flush()
+    """Send one message that no log holds; see `SendBatch.add_message`."""
+    send_batch = SendBatch(recipient)
+    is_handled = send_batch.add_message(message, options)
+    send_batch.flush()
     return is_handled
 
 
 def send_whole(online: OnlineReader, shared: Slice) -> bool:
-    """Send a whole slice at once; return False if it needs `Outlet.add_slice`, for packet ids or denied messages."""
+    """Send a whole slice at once; return False if it needs `SendBatch.add_slice`, for packet ids or denied messages."""
     _, packets, indexes, denied = shared
     if packets is None or packets.needs_ids or denied:
         return False

@@ -34,7 +34,7 @@ class Withheld(NamedTuple):
     commands: int
 
 
-class Strangers:
+class WithheldSubscribers:
     """Warns of the subscriptions from which commands are withheld, and lists their mailboxes for the health check."""
 
     def __init__(self, logs: Logs, table: CommandTable) -> None:
@@ -77,7 +77,7 @@ class Strangers:
         return address.name in self._seen[address.is_user]
 
     def __iter__(self) -> Iterator[Withheld]:
-        """Yield the mailboxes that strangers have asked for, and whose name no client has had in this run.
+        """Yield the mailboxes that other clients have asked for, and whose name no client has had in this run.
 
         The caller may wait in between.
         """
