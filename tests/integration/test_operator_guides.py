@@ -44,7 +44,7 @@ def test_the_guide_to_access_makes_users_and_locks_one_out(tmp_path):
         for part in ("users rm sensor-8", "users generate sensor-8", "highway reload"):
             terminal.run(part)
         assert not may_log_in("sensor-8", secrets["sensor-8"])
-        assert may_log_in(*(tmp_path / "sensor-8.csv").read_text().strip().split(","))
+        assert may_log_in(*(tmp_path / "sensor-8.csv").read_text().splitlines()[-1].split(","))
         made = json.loads(terminal.run("curl -X POST", compare=False))
         assert may_log_in(made["name"], made["secret"])
     for part in (">> keys", "--psk-identity"):  # test_preshared_keys.py runs these

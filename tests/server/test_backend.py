@@ -28,6 +28,7 @@ from tests.harness.timing import PATIENCE_S
 
 PAGE = (ROOT / "docs/login-backend.md").read_text("utf-8")
 SERVICES = {
+    "Check topics": emqx,
     "EMQX": emqx,
     "VerneMQ": login_services.vernemq,
     "RabbitMQ": login_services.rabbitmq,
@@ -84,10 +85,10 @@ def test_a_recipe_works_with_a_service_for_that_broker(start, service, title):
     assert device.publish("devices/d1/t", b"own") == 0
     assert [device.message().payload, ingest.message().payload] == [b"own", b"own"]
     assert device.subscribe(("$replay/earliest/devices/d1/#", 1)) == [DENIED]
-    with broker.dial() as client:  # of the four brokers, only VerneMQ refuses a client whose will is denied
+    with broker.dial() as client:  # like VerneMQ, Highway by default refuses a client whose will is denied
         will = ("devices/d2/state", b"gone", 0, False)
         assert return_code(client, "w", username="d1", password=b"secret", will=will) == (
-            5 if title == "VerneMQ" else 0
+            5 if title in ("VerneMQ", "Check topics") else 0
         )
     assert not broker.lines("warning: .*auth|secret|guess")
 
