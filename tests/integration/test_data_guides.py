@@ -256,6 +256,8 @@ def test_the_guide_to_bridges_finds_a_reading_and_steers_the_bridge(tmp_path):
         replay = re.sub(r"\d{4}-\S+Z", yesterday, replay.removeprefix("sudo "))
         assert run(f"{replay} -c {centre.config} -C 1 -W {PATIENCE_S}", b"secret\n") == "21.5\n"
 
+        for command, _ in commands_of(*blocks(section(BRIDGES, "Retries and dead letters"), "console")):
+            run(f"{command.removeprefix('sudo ')} {option}")
         for command in quoted(BRIDGES, "highway bridge "):
             if command != "highway bridge retry":  # only the name of the command
                 run(f"{command} {option}".replace("NAME", "central").replace("TIME", yesterday))
@@ -279,14 +281,13 @@ def test_mosquitto_keeps_a_long_backlog_with_the_lines_of_the_guide_to_bridges(t
 
 
 def test_the_settings_in_the_guide_to_bridges_are_valid(tmp_path):
-    settings = sorted(
-        set(re.findall(r"`(\w+: [^`]+)`", BRIDGES[BRIDGES.index("## Other") : BRIDGES.index("## SD cards")]))
-    )
+    text = "".join(section(BRIDGES, title) for title in ("Three tiers", "Other brokers", "Rare cases"))
+    settings = sorted(set(re.findall(r"`(\w+: [^`]+)`", text)))
     (to,) = (setting for setting in settings if setting.startswith("to: "))
     settings.remove(to)
     settings += quoted(BRIDGES, "start: ")
     assert len(settings) > 5
-    entries = ", ".join(quoted(BRIDGES, "'#"))
+    entries = ", ".join(quoted(BRIDGES, "'#") + quoted(BRIDGES, "{direction: "))
     for setting in settings:
         bridge = f"{{addresses: ['127.0.0.1:{free_port()}'], topics: [{{from: a/#, {to}}}, {entries}], {setting}}}"
         (tmp_path / "gateway.yaml").write_text(f"bridges: {{central: {bridge}}}")
