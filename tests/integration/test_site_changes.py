@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 PAGE = (ROOT / "docs/site-changes.md").read_text("utf-8")
 GATEWAYS = (ROOT / "docs/gateways.md").read_text("utf-8")
 LATE, PROBE, FIRMWARE, BAD_WEEK, MOVED, DATABASE, SIGN = (
-    section(PAGE, title) for title in re.findall(r"(?m)^## (.+)", PAGE)
+    section(PAGE, title) for title in re.findall(r"(?m)^## (.+)", PAGE) if title != "Rare cases"
 )
 SEGMENT_BYTES = 65_536
 
