@@ -197,7 +197,8 @@ def prepare_and_start(site, reader):
         assert "1 command withdrawn" in reader.run(centre, "mailbox withdraw")
     reader.run(centre, "systemctl start")
 
-    assert "unclean stop" in centre.printed.read_text()
+    # The erasure has done the recovery, so the report comes only once the gateway reads past the skipped offsets.
+    wait_until(lambda: "unclean stop" in centre.printed.read_text(), every=0.1)
     assert "--allow-trim" in reader.run(centre, "highway status")
     assert payloads(centre, "debug") == ["before the backup"]
     reader.run(centre, "--allow-trim")
