@@ -5,7 +5,7 @@
     <sink>/<generation>/<log>       <offset>    a message that was refused: 0, and 1 once it is written
     <sink>/<generation>                         the receipt: the number of writes while this generation was the newest
 
-Offsets repeat after a restore of the broker, but not within a generation; see `highway.broker.extensions.generations`.
+Offsets can repeat after a restore of a disk image, but not within a generation; see `highway.broker.extensions.generations`.
 The sink resumes at its own position or at the first message that no mark covers, whichever is lower, and skips messages
 that are already written. So either the broker or the database may be restored from a backup. If the database has no
 mark for a log, the sink assumes that it has none of that log's messages (`WriteProgress.open` has the exceptions).

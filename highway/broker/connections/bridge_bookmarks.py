@@ -213,7 +213,7 @@ class Resumption:
 async def _end_of_older(log: Log, offset: int, commit_ms: int) -> int:
     """Return the offset after the last message below `offset` that was committed at or before `commit_ms`.
 
-    That is less than `offset` only after a restore, which gives new messages the offsets of lost ones.
+    That is less than `offset` only after a restore, which may give new messages the offsets of lost ones.
     """
     while offset > log.log_start_offset and log.last_ms > commit_ms:
         batch: RecordBatch | StorageError | None = log.read_before(offset)

@@ -1,6 +1,6 @@
 """Generations make the offsets of this broker unique for other brokers and for databases.
 
-After a restore, or on a copy of the data, new messages get offsets that other messages had before. Nothing on the disk
+On a disk image or another copy of the data, new messages get offsets that other messages had before. Nothing on the disk
 tells a start after a restore from any other start. So each start begins a generation with a random name, and a message
 belongs for ever to the generation in which it was stored. Generation, log and offset identify it: a restored message
 keeps its identity, and a new one never has that of another.
