@@ -1,14 +1,16 @@
 """Classify the drops of a counter as resets or dropouts.
 
-A dropout is one low value, however often repeated, after which the counter continues where it was, as when a meter's
-reader sends 0 after a reboot. Returning to the old value is not enough evidence: a rain gauge sends 0, 0.2, 0, 0.2. The
-counter must also have reached that value in a small step, which shows that it can't refill in one step.
-If no step is known before the first drops, what follows them decides.
+A drop is a reset, unless the counter moves in small steps and returns to where it was with its next change, as when a
+meter's reader sends 0 during a reboot. The return alone is not enough evidence: a rain gauge sends 0, 0.2, 0, 0.2.
 
-A counter's opening zeros may be a boot's too, but no earlier value proves it. So a sudden jump from them counts, and is
-reported as a reset.
+A *dip* is a drop with such a return. A *step* is any change outside a dip. The last step before a dip decides, or else
+the first step after it.
+
+A counter's opening zeros may come from a reboot too, but no earlier value proves it. So a sudden jump from them counts,
+and is reported as a reset. It is no step.
 """
 
+import math
 from collections.abc import Generator, Iterator, Sequence
 from itertools import compress, repeat
 from operator import gt, ne
@@ -17,8 +19,10 @@ from typing import NamedTuple
 # A fall below this fraction of the previous value is a drop. A smaller fall is a correction by the meter.
 _DROP_SHARE = 0.9
 _SMALL_STEP_SHARE = 0.01
-_ASSUMED_STEP = 1  # stands for the step of a counter whose pace is unknown
-_SUDDEN = 10  # a jump is sudden if it is this many times as large as the next change
+# The step of a counter whose only change is one dip or one jump. Without it, a reboot would book an idle meter's whole
+# count.
+_ASSUMED_STEP = 1
+_SUDDEN = 10  # a jump is sudden if it is this many times as large as the next step
 _ROWS_AT_ONCE = 2000  # about 0.1 ms of work
 
 
@@ -36,6 +40,7 @@ class Drops:
         self._values = values
         self._last_dip: _Dip | None = None
         self._boot_end = 0  # the row of a sudden jump from opening zeros
+        self._step_after_boot = math.inf
         self.dropouts: list[range] = []
         self.resets: list[int] = []  # the row after each reset
         # The rows, up to the last return, in which values before the first row might reveal or disprove a dropout.
@@ -59,27 +64,23 @@ class Drops:
         jump = (yield from self._next_change(0)) if values and not values[0] else None
         if jump is None:
             return
-        is_large = _is_small_step(_ASSUMED_STEP, values[jump])
         row = yield from self._next_change(jump)
-        if row is None:
-            is_sudden, self.open = is_large, range(jump, jump + 1)
-        elif is_large and _is_drop(values[jump], values[row]):  # further boots, or a daily counter
-            is_sudden = yield from self._opens_with_dropouts(row)
-            self.open = range(jump, self.open.stop)
-        else:
-            is_sudden = _SUDDEN * abs(values[row] - values[jump]) <= values[jump]
-        if is_sudden:
+        step = _ASSUMED_STEP if row is None else (yield from self._next_step(row))
+        if row is None or self.open:  # a later step would decide on the jump too
+            self.open = range(jump, max(jump + 1, self.open.stop))
+        if _SUDDEN * step <= values[jump]:
             self._boot_end = jump
+            self._step_after_boot = step
             self.resets.append(jump)
 
     def _classify(self, row: int) -> Iterator[None]:
         before, low = self._values[row - 1], self._values[row]
         end = yield from self._next_change(row)
         if end is None:
-            if (yield from self._grew_slowly_before(row, len(self._values))):
+            if (yield from self._has_small_step(row, len(self._values))):
                 self.open = range(row, len(self._values) + 1)
         elif _is_return(before, self._values[end]):
-            is_dropout = yield from self._grew_slowly_before(row, end)
+            is_dropout = yield from self._has_small_step(row, end)
             self._last_dip = _Dip(range(row, end), is_dropout)
             if is_dropout:
                 self.dropouts.append(range(row, end))
@@ -87,41 +88,43 @@ class Drops:
         if low >= 0:  # no counter restarts below 0
             self.resets.append(row)
 
-    def _grew_slowly_before(self, row: int, end: int) -> Generator[None, None, bool]:
-        """Return whether the counter reached the value before a drop in a small step. The drop lasts until `end`."""
+    def _has_small_step(self, row: int, end: int) -> Generator[None, None, bool]:
+        """Return whether the step that decides on the drop at `row` is small. The drop lasts until `end`."""
         before = self._values[row - 1]
         earlier = yield from self._first_other(before, range(row - 2, -1, -1))
         if earlier is None:
             self.doubtful = range(row, end + 1)
-            return (yield from self._opens_with_dropouts(row))
+            return _is_small_step((yield from self._next_step(row)), before)
         if earlier + 1 in self.doubtful:
             self.doubtful = range(self.doubtful.start, end + 1)
         # The return from a dip says nothing about the counter's pace, so consecutive dips are all of one kind.
         if self._last_dip is not None and earlier in self._last_dip.rows:
             return self._last_dip.is_dropout
-        return earlier < self._boot_end or _is_small_step(before - self._values[earlier], before)
+        step = self._step_after_boot if earlier < self._boot_end else before - self._values[earlier]
+        return _is_small_step(step, before)
 
-    def _opens_with_dropouts(self, first_row: int) -> Generator[None, None, bool]:
-        """Judge the dips that come before any other change. A counter that refills in one step has one every day."""
+    def _next_step(self, first_row: int) -> Generator[None, None, float]:
+        """Return the size of the first step from the change at `first_row` on.
+
+        If the values end first, set `open`. Several changes without a step give infinity, which makes the dips resets.
+        """
         values = self._values
-        dips = rises = last_end = 0
-        row: int | None = first_row
-        while row is not None and _is_drop(values[row - 1], values[row]):
+        dips = 0
+        row = first_row
+        while _is_drop(values[row - 1], values[row]):
             end = yield from self._next_change(row)
             if end is None:
                 self.open = range(first_row, len(values) + 1)
             if end is None or not _is_return(values[row - 1], values[end]):
-                return False
+                break
             dips += 1
-            rises += values[end] > values[row - 1]
-            last_end = end
-            row = yield from self._next_change(end)
-        if row is None:
-            self.open = range(first_row, last_end + 1)
-        elif _is_small_step(values[row] - values[row - 1], values[row]):
-            return True
-        is_refilled_repeatedly = dips > 1 and rises < dips
-        return not is_refilled_repeatedly and _is_small_step(_ASSUMED_STEP, values[0])
+            following = yield from self._next_change(end)
+            if following is None:
+                self.open = range(first_row, end + 1)
+                is_only_change = dips == 1 and values[first_row - 1] == values[0]
+                return _ASSUMED_STEP if is_only_change else math.inf
+            row = following
+        return abs(values[row] - values[row - 1])
 
     def _doubtful_start(self) -> Generator[None, None, range]:
         """Return the rows that may end a dropout, if the first change is a single jump. Two are a start from 0."""
