@@ -22,7 +22,7 @@ from tests.history.reports.recipes import GUIDE
 from tests.history.simulated_site import LOG
 
 DAY = 24  # hours
-IN_MANUAL = re.findall(r"(?m)^\| (\d[\d,. ]+) \| a (dropout|reset).* \| ([\d.]+) \|$", GUIDE)
+IN_MANUAL = re.findall(r"(?m)^\| (\d[\d,. ]+) \| a (dropout|reset|correction).* \| (-?[\d.]+) \|$", GUIDE)
 
 
 def store(site, readings, topic=b"meter/a"):
@@ -46,7 +46,7 @@ def report(readings, aggregate, hours=None, **asked):
 
 @pytest.mark.parametrize("aggregate", ["increase", "consumption"])
 def test_the_examples_of_the_manual(aggregate):
-    assert len(IN_MANUAL) == 4
+    assert len(IN_MANUAL) == 6
     for cells, kind, total in IN_MANUAL:
         values = [float(cell.replace(",", "")) for cell in cells.split(", ")]
         assert report(enumerate(values), aggregate) == (float(total), kind == "reset")
