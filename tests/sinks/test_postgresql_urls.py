@@ -240,10 +240,10 @@ def test_a_host_list_takes_ipv6_addresses_in_any_position(rest, database):
 CONNECT = """
 import asyncio, os, sys
 from highway.sinks.postgresql_connection import open_connection
-from highway.sinks.timeouts import Patience
+from highway.sinks.timeouts import AdaptiveTimeout
 
 async def connect(url):
-    connection = await open_connection(url, "secret", Patience(60_000))
+    connection = await open_connection(url, "secret", AdaptiveTimeout(60_000))
     return await connection.fetchval("SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()")
 
 async def main():

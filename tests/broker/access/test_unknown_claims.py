@@ -10,7 +10,7 @@ from highway.broker.access.authentication import Identity
 from highway.broker.access.authorisation import Permission, RuleIndex
 from highway.broker.access.unknown_claims import could_publish
 from highway.broker.client_caches import ClientCaches
-from highway.broker.delivery.groups.offline_members import OfflineMembers, Reading
+from highway.broker.delivery.groups.offline_members import OfflineMembers, Principal
 from highway.broker.operations.lag import session_lag
 from highway.broker.settings import BrokerSettings
 from tests.broker.access.token_site import APP, SESSION, Site, rule, token
@@ -127,5 +127,5 @@ def test_the_verdicts_agree_with_trying_every_token(seed):
         is_possible = any(settings.may_allow("anna", "pump", Permission.PUBLISH, b"a/b", one) for one in tokens)
         assert could_publish(settings.rules, Identity("anna", "anna", claims=stored), "pump", b"a/b") == is_possible
         members = OfflineMembers(ClientCaches())
-        members.add("pump", Reading("anna", "pump", Permission.SUBSCRIBE, stored))
+        members.add("pump", Principal("anna", "pump", Permission.SUBSCRIBE, stored))
         assert members.may_get(settings, b"a/b") or not is_possible

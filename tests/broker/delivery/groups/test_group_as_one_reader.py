@@ -8,7 +8,7 @@ from hypothesis import given, settings, strategies as st
 from highway import broker
 from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.client_caches import ClientCaches
-from highway.broker.delivery.groups.offline_members import OfflineMembers, Reading
+from highway.broker.delivery.groups.offline_members import OfflineMembers, Principal
 from highway.broker.operations import administration
 from highway.broker.settings import BrokerSettings
 from highway.storage import Durability
@@ -250,7 +250,7 @@ RULES = st.builds(
     anonymous=st.sampled_from([None, None, True, False]),
 )
 READINGS = st.builds(
-    Reading,
+    Principal,
     st.sampled_from([None, "a", "b"]),
     st.sampled_from(["a", "b", "c", "a/b"]),
     st.sampled_from([Permission.SUBSCRIBE, Permission.REPLAY]),
