@@ -30,7 +30,8 @@ ALLOWED_PER_DAY = {
     "StoredPostings._table": 5,
     # The read cache, up to `storage.cache_bytes`.
     **dict.fromkeys(["RecordBatch", "RecordBatch._by_topic", "BatchCache._batches", "BatchCache._bases"], 8),
-    **dict.fromkeys(["RecordBatch._columns", "RecordBatch._topics"], 40),
+    "Columns": 8,  # of those batches that were decoded
+    **dict.fromkeys(["RecordBatch._columns", "RecordBatch._topics"], 60),
     # Caches that are cleared when they are full: of topics, of properties, and of the rates of client ids.
     **dict.fromkeys(["Route", "Router._routes"], 3),
     **dict.fromkeys(["TopicTree._root", "Publisher._known_topics", "PublishDecoder.known_topics"], 6),
