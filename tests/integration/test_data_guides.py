@@ -86,7 +86,7 @@ def test_the_guide_to_queries_shows_the_real_output(site):
     (payload,) = quoted(QUERIES, '{"speed_kmh"')
     publish(site, "highway/A1/telemetry", payload.encode())
     wait_until(lambda: highway("export", "jsonl", "telemetry").out)
-    query, export, history = blocks(QUERIES, "console")
+    query, export, history, _increase = blocks(QUERIES, "console")
     query = re.sub(r"\n +", " ", query)  # the statement has several lines
     for command, shown in commands_of(query + export):
         assert timeless(run(command).splitlines()) == timeless(shown)
