@@ -46,6 +46,7 @@ def keys_of(topic):
         b"H/mail\0url\0%b\0temp" % alarm,
         b"R/up\0centre:1883\0" + topic,
         b"v/up\0" + topic,
+        b"L/g\0" + topic,
         b"3/%b\0%020x" % (topic, 7),
     ]
     return {
@@ -97,7 +98,7 @@ def test_the_keys_of_other_topics_stay(topic):
 
 
 def test_keys_without_a_topic_stay_even_if_all_topics_are_erased():
-    keys = b"V/p\0", b"V/e\0\1", b"W/f\0site/#", b"W/p\0log", b"H/mail\0url\0", b"R/up", b"C/up", b"I/f\0flat/7"
+    keys = b"V/p\0", b"V/e\0\1", b"W/f\0site/#", b"W/p\0log", b"H/mail\0url\0", b"R/up", b"C/up", b"I/f\0flat/7", b"L/c"
     assert puts_for(dict.fromkeys(keys, b"?"), b"#") == {}
 
 
