@@ -51,7 +51,7 @@ class Backlogs:
     async def spare(
         self, plans: list[Plan], max_bytes: int | None, count_firm: Callable[[Log, Sequence[SegmentFacts]], int]
     ) -> Sparing:
-        """`count_firm` must return how many segments a log deletes whoever waits for them."""
+        """`count_firm` must return how many segments of a log are deleted even if a reader still needs them."""
         if isinstance(self._core.committer.fault, DiskFullError):
             return Sparing(plans, {})
         counts = Counter(log.settings.name for log in self._logs.values() if log.settings.per_topic)
