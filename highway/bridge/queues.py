@@ -37,13 +37,14 @@ class OwnValues:
         self.source = QueueSource("$topics")
         self._time = broker.core.storage.time
         self.track = positions.add_queue(self.source)
-        # Sparkplug birth certificates survive a restart and may still be unsent, so queue them. The broker republishes
-        # its other values by itself.
+        # Begin with the present values, because the broker republishes a `$SYS` value only when it changes, and Sparkplug
+        # birth certificates survive a restart and may still be unsent.
         retained = broker.core.retained
-        names = retained.find(sparkplug_births.PREFIX + b"#")
-        self._missed = {name: retained[name] for name in names if rule_for(rules, name) is not None}
+        certificates = [retained[name] for name in retained.find(sparkplug_births.PREFIX + b"#")]
+        present = [*certificates, *broker.dispatcher.retained.sys_values]
+        self._missed = {one.topic_name: one for one in present if rule_for(rules, one.topic_name) is not None}
         # This number is added to MAX_QUEUED, because a large plant's birth certificates alone may exceed that limit.
-        self._certificates = len(self._missed)
+        self._initial_count = len(self._missed)
 
     def add(self, message: Message, *, waits: bool) -> None:
         """Take a new value on a topic that the bridge forwards. If it `waits`, it is sent after `queue_missed`."""
@@ -59,7 +60,7 @@ class OwnValues:
         self._missed.clear()
 
     def _queue(self, messages: Iterable[Message]) -> None:
-        while len(self.source.records) > MAX_QUEUED + self._certificates:
+        while len(self.source.records) > MAX_QUEUED + self._initial_count:
             self.source.records.popitem(last=False)
         for message in messages:
             _append(self.source, message, self._time.now_ms())

@@ -49,6 +49,14 @@ def test_the_brokers_own_values_are_forwarded_also_after_an_outage(new_pair):
     wait_until(lambda: stored(pair.central, f"site7/{STATE}")[-2:] == [b"0", b"1"])
 
 
+def test_a_bridge_that_starts_later_also_forwards_the_values_that_never_change(new_pair):
+    pair = new_pair(retain="drop")
+    wait_until(lambda: retained(pair.gateway, "$SYS/broker/version"))
+    pair.gateway.write_config({"bridges": {"up": pair.bridge | {"topics": [{"from": "$SYS/#", "to": "site7/%t"}]}}})
+    pair.command("reload", "--allow-trim", group=())
+    wait_until(lambda: stored(pair.central, "site7/$SYS/broker/version"))
+
+
 def test_a_certificate_from_before_a_restart_is_forwarded(new_pair):
     pair = new_pair(topics=["$sparkplug/# out 1"])
     pair.wait_until_connected()
