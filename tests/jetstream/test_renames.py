@@ -169,6 +169,8 @@ def test_a_sink_that_is_renamed_by_a_rolling_restart_repeats_nothing(new_cluster
     edited, stale = nodes if first == "owner" else reversed(nodes)
     assert advised(objection(edited, "start", sinks={"new": section})) == RENAME
     stale.reload()  # its file still has the old name, which must not end the hold
+    status_when(stale, "new", lambda one: one["state"] == "on hold")
+    assert [one["state"] for one in ask(stale, "bridges") if one["bridge"] == "new"] == ["on hold"]
     publish(stale, 1)
     sent(stale, "old")
     follow(stale, objection(stale, "start", sinks={"new": section}))

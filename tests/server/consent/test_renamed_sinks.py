@@ -2,12 +2,15 @@
 
 import asyncio
 import json
+import re
 
 import pyarrow.parquet as pq
 import pytest
 
+from highway.cli.console.exits import Exit
 from highway.config.forwarders.sinks import SinkSection
 from highway.server.bridges import Bridges
+from highway.server.http import models
 from tests.harness import packets
 from tests.harness.databases import Influxdb
 from tests.harness.http import ask
@@ -132,10 +135,47 @@ def test_after_a_start_a_database_sink_waits_for_the_answer(new_site, database, 
     assert "new doesn't start meanwhile" in objection(site, "start", sinks={"new": to_table(database)})
     site.restart()
     site.reload()
-    assert ask(site, "bridges") == []
+    assert [one["state"] for one in ask(site, "bridges")] == ["on hold"]
     command(site, *answer)
     resume(site, "new")
     assert in_table(database) == expected
+
+
+def test_a_sink_that_waits_for_the_answer_is_listed_with_the_reason(new_site, web):
+    site = new_site(sinks={"old": to_web(web)})
+    leave_backlog(site)
+    text = objection(site, "start", sinks={"new": to_web(web)})
+    (held,) = ask(site, "bridges")
+    assert held.keys() == models.Bridge.__required_keys__
+    assert (held["kind"], held["lag_records"], held["lag_is_upper_bound"]) == ("sink", 4, True)
+    assert held["lag_seconds"] > 0
+    assert re.search(r"new +on hold +- +<=4 .* the removed sink old .*`highway status`", command(site, "sink", "list"))
+    assert re.search(r"state +on hold", command(site, "sink", "show", "new"))
+    resumed = site.run("sink", "resume", "new")
+    assert resumed.code == Exit.REFUSED
+    assert held["error"] in resumed.err
+    follow(site, text)
+    resume(site, "new")
+    assert [one["state"] for one in ask(site, "bridges")] == ["connected"]
+    assert in_web(web) == [0, 1, 2, 3]
+
+
+def test_a_sink_on_hold_leaves_the_list_when_the_edit_is_taken_back(new_site, web):
+    site = new_site(sinks={"old": to_web(web)})
+    leave_backlog(site)
+    objection(site, "start", sinks={"new": to_web(web)})
+    site.reload(sinks={"old": to_web(web)})
+    assert [one["bridge"] for one in ask(site, "bridges")] == ["old"]
+
+
+def test_a_reload_renames_a_sink_whose_host_changes_too(new_site, web):
+    site = new_site(sinks={"old": to_web(web)})
+    leave_backlog(site)
+    respelled = web.url.replace("127.0.0.1", "localhost")
+    assert respelled != web.url
+    follow(site, refusal(site, sinks={"new": to_web(web) | {"http": {"url": respelled}}}))
+    resume(site, "new")
+    assert in_web(web) == [0, 1, 2, 3]
 
 
 def test_after_a_start_a_parquet_sink_waits_for_the_rename(new_site, tmp_path):

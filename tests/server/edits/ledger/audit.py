@@ -117,7 +117,7 @@ class Audit:
             entries = {entry["log"]: entry for entry in effective["topics"]}
             pairs = {
                 "groups": ({one["group"] for one in node.get("groups") if one["named"]}, groups),
-                "bridges and sinks": ({one["bridge"] for one in node.get("bridges")}, forwarders),
+                "bridges and sinks": ({one["bridge"] for one in node.started_forwarders()}, forwarders),
                 "logs": (entries.keys() - {"other"}, layout.logs.keys()),
                 "mailbox": (any(entry.get("mailbox") for entry in entries.values()), layout.has_mailbox),
                 "max_bytes": (effective["storage"]["max_bytes"] != "unlimited", bool(layout.max_bytes)),

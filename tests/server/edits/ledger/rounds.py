@@ -134,7 +134,7 @@ class Round:
             }
 
             def held():
-                return new - {one["bridge"] for one in self._site.first.get("bridges")}
+                return new - {one["bridge"] for one in self._site.first.started_forwarders()}
 
             self._site.wait_until_gone(held, "needless: a sink for a new target doesn't run", step_s=0)
 

@@ -161,7 +161,7 @@ class Run(ExitStack):
         refusing = {one.name for one in forwarders.values() if one.kind in ("bridge", "http", "influxdb")}
 
         def unfinished():
-            states = site.first.get("bridges")
+            states = site.first.started_forwarders()
             busy = [one for one in states if one["lag_records"] or one["set_aside"] != (one["bridge"] in refusing)]
             return busy or len(states) <= len(forwarders) or self.targets.unfinished_files()
 
@@ -204,7 +204,7 @@ class Run(ExitStack):
         self._deliver_commands()
 
         def unfinished():
-            states = {one["bridge"]: one for one in site.first.get("bridges")}
+            states = {one["bridge"]: one for one in site.first.started_forwarders()}
             counts = {
                 name: [one[key] for key in ("lag_records", "waiting", "set_aside")] for name, one in states.items()
             }

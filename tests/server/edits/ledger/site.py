@@ -62,6 +62,10 @@ class Node(BrokerProcess):
         expect(answer.status == 200, f"{path} fails", answer.body)
         return answer.json()
 
+    def started_forwarders(self):
+        """Return the statuses of the bridges and sinks, except those that wait for consent."""
+        return [one for one in self.get("bridges") if one["state"] != "on hold"]
+
 
 class Site(ExitStack):
     def __init__(self, root, trace, *, is_cluster):
