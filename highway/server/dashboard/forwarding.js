@@ -22,7 +22,7 @@ const COLUMNS = [
   { title: "", class: "actions" },
 ];
 const ORDERS = { name: (one) => one.bridge, state: (one) => one.state, backlog: (one) => -one.lag_records, age: (one) => -one.lag_seconds, dead: (one) => -one.set_aside };
-const PILLS = { connected: "good", connecting: "warn", waiting: "warn", pausing: "warn", paused: "warn", stopped: "bad" };
+const PILLS = { connected: "good", connecting: "warn", waiting: "warn", pausing: "warn", paused: "warn", "on hold": "warn", stopped: "bad" };
 const RESUMABLE = ["pausing", "paused", "stopped"];
 
 const needs = () => needsNote("Pause, Resume and Retry need");
@@ -50,6 +50,7 @@ function retryOutcome({ bridge, waiting, state }) {
 }
 
 function buttonsOf({ bridge, state, set_aside: deadLetters, waiting, error }, outcome) {
+  if (state === "on hold") return []; // only a reload gives the consent
   const send = (verb, done) => () => outcome.send("POST", pathOf("bridges", bridge, `/${verb}`), {}, done);
   const retry = send("retry", retryOutcome);
   const asksForRetry = Boolean(error?.includes("highway bridge retry"));
