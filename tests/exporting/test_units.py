@@ -146,8 +146,8 @@ def test_a_unit_that_an_entry_converts_is_no_second_unit():
 
 def test_a_configured_unit_has_a_column_only_if_the_field_is_split():
     configured = {described(unit="°F"): ['{"v": 70}']}
-    warning = "v mixes the units Cel and °F; select one with --topic"
-    assert ask("select avg(v) from readings", configured | {Description(): ROOMS[:1]}) == ([(45,)], warning)
+    with pytest.raises(SqlError, match="would mix the units Cel and °F of v"):
+        ask("select avg(v) from readings", configured | {Description(): ROOMS[:1]})
     assert ask('select avg("v[°F]") from readings', configured | {Description(): ROOMS}) == ([(70,)], "")
 
 

@@ -107,6 +107,23 @@ def test_an_export_names_two_units_only_if_its_topics_have_them(site):
     assert "temp" not in exported(site, "other")[0][0]
 
 
+@pytest.mark.parametrize("days", [None, 3], ids=["messages", "blocks"])
+def test_a_query_keeps_the_units_of_two_late_entries_apart(site, days):
+    site.restart(OTHER | KEPT)
+    site.publish("road/a", readings(200))
+    site.publish("hall/a", [{"at": FIRST_S, "temp": 70}])
+    site.reload(ROAD, HALL, OTHER | KEPT)
+    if days:
+        site.pass_days(days)
+    site.stop()
+    data, mean = site.files.data, "select avg(temp) from readings"
+    assert '"temp[°C]", "temp[°F]"' in highway("query", mean, "--data-dir", data).err
+    assert query(data, mean, "--topic", "hall/+") == ([(70,)], "")
+    assert query(data, f"{mean} where topic like 'road/%'") == ([(20,)], "")
+    assert query(data, f"{mean} group by topic order by topic") == ([(70,), (20,)], "")
+    assert query(data, 'select avg("temp[°C]"), avg("temp[°F]") from readings') == ([(20, 70)], "")
+
+
 def test_the_last_message_of_a_filter_is_found_in_any_log(site):
     site.restart(OTHER)
     site.publish("road/a", readings(200))
