@@ -136,7 +136,7 @@ def test_a_probe_with_its_own_entry_is_told_of_the_corrections_that_its_first_re
     site.reload(COUNTED | BAD_WEEK, other)
     lab = COUNTED | LONG_LAB
     (warning,) = site.diff(lab, COUNTED | BAD_WEEK, other).warnings
-    assert "room/lab has in log other, without the `corrections` of rooms" in warning
+    assert "room/lab has in log other, without the `fields` and `corrections` of rooms" in warning
     assert not site.diff(lab | BAD_WEEK, COUNTED | BAD_WEEK, other).warnings
     assert not site.diff(lab | {"topic": "room/hall"}, COUNTED | BAD_WEEK, {"topic": "orders/#"}, other).warnings
     assert not site.diff(COUNTED | BAD_WEEK, {"topic": "new/#", "history": "1y"}, other).warnings
@@ -208,6 +208,31 @@ def test_a_stored_topic_that_loses_its_entry_gets_a_warning(site, how, unmatched
     assert site.reload(LONG_LAB, unmatched=unmatched) == []
     assert site.restart(LONG_LAB, unmatched=unmatched) == [missing]
     assert site.restart(LONG_LAB, ROOMS | {"log": "new"}, unmatched=unmatched) == []
+
+
+@pytest.mark.slow
+@HOW
+@pytest.mark.parametrize("general", [[], [{"topic": "room/#", "log": "all"}]], ids=["other", "general"])
+def test_a_late_entry_that_gets_a_new_log_and_new_fields_is_told_that_its_first_readings_change(site, how, general):
+    late = {"topic": "room/+", "log": "rooms"} | SCALED
+    site.restart(*general)
+    site.publish("room/lab", [{"n": 100}])
+    site.reload(late, *general)
+
+    def moved(**keys):
+        return late | {"log": "new", "fields": {"n": {"scale": 0.1} | keys}}
+
+    log = "all" if general else "other"
+    changed = [moved(scale=2), moved(add=1), moved(path="m"), moved(unit="K"), moved() | {"fields": ["m"]}]
+    for entry in changed:
+        (warning,) = site.diff(entry, *general).warnings
+        assert f"room/+ has in log {log}, without the `fields` and `corrections` of rooms" in warning
+    kept = moved(scale=2) | {"corrections": [{"until": "2200-01-01"} | SCALED]}
+    for entry in moved(), kept, moved() | {"fields": {"n": {"scale": 0.1}, "m": {}}}:
+        assert not site.diff(entry, *general).warnings
+    assert not site.diff(moved(scale=2) | {"topic": "room/hall"}, late, *general).warnings
+    assert len(edit(site, how, moved(scale=2), *general)) == 1
+    assert [point["value"] for point in site.get("history?topic=room/lab&field=n")] == [200]
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ from typing import Any
 from highway.config.topics.corrections import CorrectedField, as_correction
 from highway.descriptions import ALWAYS, NOTHING_VALID, DescribedField, Description
 from highway.mqtt.topics import intersection
-from highway.readings.variants import at, of_topic, typical_topic
+from highway.readings.variants import at, of_topic, periods, typical_topic
 
 
 def unapplied_keys(
@@ -29,6 +29,14 @@ def unapplied_keys(
             special = {"topic": part.decode(), "fields": fields}
             general: dict[str, Any] = special | {"fields": {field.name: {} for field in applied.fields}}
             yield part.decode(), as_correction(special, general) if can_correct and not wanted.corrections else None
+
+
+def changes_values(topics: str, before: Description, after: Description, left_ms: int) -> bool:
+    """Return whether an edit changes a described field of a log's readings up to `left_ms`, for a filter's own topics."""
+    was, will = (of_topic(one, typical_topic(topics.encode())) for one in (before, after))
+    starts = {from_ms for one in (was, will) for from_ms, _, _ in periods(one) if from_ms <= left_ms}
+    pairs = ((at(was, time_ms), at(will, time_ms)) for time_ms in starts)
+    return any(_other_keys(new, old) for old, new in pairs)
 
 
 def redated_filters(before: Description, after: Description) -> Iterator[str]:
