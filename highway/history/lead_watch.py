@@ -1,6 +1,7 @@
 """Measure the lead (`readings/leads.py`) of each log with timestamps, in the background.
 
-Every search reads the last day, so only older messages are measured, and each of them once.
+Every search reads the last day, so only older messages are measured, and each of them once. Only when retention has
+deleted the readings that gave a log its lead, the others are measured again.
 
 Owner: the event loop. In a cluster, only the leader measures.
 """
@@ -60,6 +61,16 @@ async def measure_leads(core: Core) -> None:
                 logger.warning("log %s can't be searched for forecasts, so its charts read more: %s", name, error)
 
 
+async def _has_expired(lead: Lead, logs: list[Log]) -> bool:
+    """Return whether retention has deleted the messages and blocks that gave the logs their lead."""
+    if lead.lead_ms <= CLOCK_LEAD_MS:
+        return False
+    for log in logs:
+        if await result_of(partial(log.offset_at, lead.seen_ms + 1)) > log.log_start_offset:
+            return False
+    return True
+
+
 class _Measurement:
     def __init__(self, core: Core, name: str, description: Description) -> None:
         self._core = core
@@ -67,11 +78,12 @@ class _Measurement:
         self._description = description
         self._selection = Selection(b"", range(NO_END), Period(), description, core.storage.time.wall_ms)
         self._pace = GentleTurns(core.counters, lambda: False)
-        self._lead_ms = 0
+        self._lead_ms = self._seen_ms = 0
 
     async def run(self, logs: list[Log]) -> None:
         now_ms, state = self._core.clock.now_ms(), self._core.storage.meta
-        from_ms, self._lead_ms = read_lead(state, self._name, self._description, now_ms)
+        lead = read_lead(state, self._name, self._description, now_ms)
+        from_ms, self._lead_ms, self._seen_ms = Lead(0) if await _has_expired(lead, logs) else lead
         until_ms = max(from_ms, now_ms - _AGE_MS)
         must_store = not from_ms and state.get(lead_key(self._name)) is not None  # replace a void key
         # The progress in the last log holds for the whole entry, so the longest log comes last.
@@ -85,7 +97,8 @@ class _Measurement:
             self._store(until_ms)
 
     def _store(self, until_ms: int) -> None:
-        self._core.store([(lead_key(self._name), encode_lead(Lead(until_ms, self._lead_ms), self._description))])
+        lead = Lead(until_ms, self._lead_ms, self._seen_ms)
+        self._core.store([(lead_key(self._name), encode_lead(lead, self._description))])
 
     async def _read(self, log: Log, offsets: range, *, is_last: bool) -> None:
         note = self._note_blocks if is_history_log(log.name) else self._note_messages
@@ -104,12 +117,18 @@ class _Measurement:
     def _note_messages(self, records: Sequence[Record]) -> None:
         for readings in self._selection.readings_of(as_columns(records)) if records else ():
             leads_ms = map(sub, Decoder(description=self._description).decode(readings).times, readings.times)
-            self._lead_ms = max([self._lead_ms, *filter(MAX_LEAD_MS.__ge__, leads_ms)])
+            self._note(max(filter(MAX_LEAD_MS.__ge__, leads_ms), default=0), max(readings.times, default=0))
 
     def _note_blocks(self, records: Sequence[Record]) -> None:
         for _, _, commit_ms, _, _, payload in records:
             stored_ms = self._core.storage.time.wall_ms(commit_ms)
-            ahead = Period(stored_ms + self._lead_ms, stored_ms + MAX_LEAD_MS + 1)
+            ahead = Period(stored_ms + self._lead_ms // 2, stored_ms + MAX_LEAD_MS + 1)
             with suppress(UnreadableBlockError):  # such as a mark
                 if run := Run.in_block(block_in(payload) if imported_readings(payload) else payload, ahead):
-                    self._lead_ms = run.times[-1] - stored_ms
+                    self._note(run.times[-1] - stored_ms, stored_ms)
+
+    def _note(self, lead_ms: int, stored_ms: int) -> None:
+        # Half the lead renews it, or a log of regular forecasts would be measured again whenever one of them expires.
+        if lead_ms >= self._lead_ms // 2:
+            self._lead_ms = max(self._lead_ms, lead_ms)
+            self._seen_ms = max(self._seen_ms, stored_ms)

@@ -3,7 +3,7 @@
 A log is indexed by commit time, so a search for a period begins earlier by the lead. `history/lead_watch.py` measures
 it. A search also reads all that is not measured yet, so a missing or outdated key costs only time.
 
-    key: LEAD, the name of the entry's log      value: JSON [checksum of the time keys, `measured_until_ms`, `lead_ms`]
+    key: LEAD, the name of the entry's log      value: JSON [checksum of the time keys, the members of `Lead`]
 """
 
 import json
@@ -26,6 +26,7 @@ class Lead(NamedTuple):
 
     measured_until_ms: int = 1 << 63
     lead_ms: int = CLOCK_LEAD_MS
+    seen_ms: int = 0  # the last commit time with at least half that lead
 
     def first_commit_ms(self, from_ms: int, now_ms: int) -> int:
         """Return the commit time from which to search for readings dated `from_ms` or later.
@@ -44,9 +45,10 @@ def read_lead(state: KeyValues, log: str, description: Description, now_ms: int)
     """Return a log's lead. A stored one is void after an edit of the time keys, or if the clock was set back."""
     if not has_timestamps(description):
         return Lead()
-    checksum, measured_until_ms, lead_ms, *_ = json.loads(state.get(lead_key(log)) or b"[null, 0, 0]")
-    is_valid = checksum == _checksum(description) and measured_until_ms <= now_ms
-    return Lead(measured_until_ms, lead_ms) if is_valid else Lead(0)
+    checksum, *members = json.loads(state.get(lead_key(log)) or b"[null]")
+    lead = Lead(*members[: len(Lead._fields)])
+    is_valid = checksum == _checksum(description) and lead.measured_until_ms <= now_ms
+    return lead if is_valid else Lead(0)
 
 
 def lead_key(log: str) -> bytes:

@@ -137,6 +137,26 @@ def test_a_search_begins_earlier_only_for_forecasts_and_until_the_time_keys_chan
     asyncio.run(run())
 
 
+@pytest.mark.parametrize(("history", "searched"), [(None, 3), ("3650d", 300)])
+def test_a_lead_ends_when_retention_has_deleted_its_reading(history, searched):
+    async def run():
+        async with running_site(history) as site:
+            site.log_keys["retention_ms"] = 10 * 24 * HOUR_MS
+            site.reload()
+            found = []
+            for days_ahead, days in (300, 8), (3, 6):
+                store_ahead(site, days_ahead)
+                if history:
+                    await site.write_all()
+                site.pass_time(days * DAY_S)
+                await site.finish(measure_leads(site.broker.core))
+                found.append(searched_days(site))
+            assert site.storage.logs[LOG].log_start_offset == 1
+            return found
+
+    assert asyncio.run(run()) == [300, searched]
+
+
 def test_an_interrupted_measurement_keeps_its_progress():
     whole_scan = lead_watch.scan
 
