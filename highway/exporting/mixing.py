@@ -9,13 +9,13 @@ import json
 import re
 from collections import Counter
 from collections.abc import Collection, Iterator
-from functools import cache
+from functools import cache, cached_property
 from typing import Any
 
 import duckdb
 import pyarrow as pa
 
-from .statements import TABLE, Node
+from .statements import TABLE, Node, quoted
 
 type Origin = tuple[str, bytes]  # a reading's log and topic
 type Group = tuple[Any, ...]  # identifies rows that the statement combines
@@ -37,21 +37,23 @@ class Mixing:
             self._scans = []  # some use of the table has no known condition
         is_repeated = len(trees) > 1 or any(count > 1 for count in tables.values())
         is_summary = any(node.get("type") == "PIVOT" or node.get("show_type") == "SUMMARY" for node in nodes)
-        self._key_lists = [keys for query in self._queries for keys in _key_lists(query)]
-        self._combines_all = is_opaque or is_repeated or is_summary or [] in self._key_lists
+        key_lists = [keys for query in self._queries for keys in _key_lists(query)]
+        self._combines_all = is_opaque or is_repeated or is_summary or [] in key_lists
+        self._key_lists = [] if self._combines_all else key_lists
+        # The statement's own connection is busy with the scan that asks for the groups.
+        self._connection = duckdb.connect(config={"threads": 1, "autoinstall_known_extensions": False})
 
     def groups_of(self, origins: Collection[Origin]) -> dict[Origin, list[Group]]:
         """Return the groups of each origin that the statement's conditions may select."""
         if not self._scans:
             return {origin: [ALL_ROWS] if self._combines_all else [] for origin in origins}
         listed = list(origins)
-        key_lists = [] if self._combines_all else self._key_lists
         found: dict[Origin, list[Group]] = {}
         try:
-            for index, *values in _evaluate(self._scans, key_lists, listed):
+            for index, *values in self._evaluate(listed):
                 found[listed[index]] = [ALL_ROWS] if self._combines_all else list(enumerate(values))
         except duckdb.Error:  # an expression may be valid only for the rows that another condition selects
-            return {origin: [ALL_ROWS] if self._combines_all or key_lists else [] for origin in origins}
+            return {origin: [ALL_ROWS] if self._combines_all or self._key_lists else [] for origin in origins}
         return found
 
     def ranks_by(self, name: str) -> bool:
@@ -64,23 +66,26 @@ class Mixing:
         clauses = [query.get(clause) for query in self._queries for clause in ("where_clause", "having", "qualify")]
         return name.lower() in _names([one for one in _below(clauses) if one.get("class") in ("COMPARISON", "BETWEEN")])
 
+    def _evaluate(self, origins: list[Origin]) -> list[tuple[Any, ...]]:
+        """Return the index of each origin that a scan selects, and its value of each key list. Raises duckdb.Error."""
+        columns = {
+            "log": [log for log, _ in origins],
+            "topic": [topic.decode(errors="replace") for _, topic in origins],
+            "origin": range(len(origins)),
+        }
+        self._connection.register(TABLE, pa.table(columns))
+        return self._connection.execute(self._evaluation).fetchall()
 
-def _evaluate(scans: list[Node], key_lists: list[list[Node]], origins: list[Origin]) -> Iterator[tuple[Any, ...]]:
-    """Yield the index of each origin that a scan selects, and its value of each key list. Raises duckdb.Error."""
-    table = {
-        "log": [log for log, _ in origins],
-        "topic": [topic.decode(errors="replace") for _, topic in origins],
-        "origin": range(len(origins)),
-    }
-    # The statement's own connection is busy with the scan that calls this.
-    with duckdb.connect(config={"threads": 1, "autoinstall_known_extensions": False}) as connection:
-        connection.register(TABLE, pa.table(table))
-        for scan in scans:
-            keys = [f"row({_as_sql(connection, some)})::varchar" for some in key_lists]
-            conditions = [_as_sql(connection, [one]) for one in _conjuncts(scan["where_clause"]) if _is_of_origin(one)]
-            where = " and ".join(f"({one})" for one in ["true", *conditions])
-            source = connection.table(TABLE).set_alias(scan["from_table"]["alias"] or TABLE)
-            yield from source.filter(where).select(", ".join(["origin", *keys])).fetchall()
+    @cached_property
+    def _evaluation(self) -> str:
+        keys = [f"row({_as_sql(self._connection, some)})::varchar" for some in self._key_lists]
+        queries = []
+        for scan in self._scans:
+            conditions = filter(_is_of_origin, _conjuncts(scan["where_clause"]))
+            where = " and ".join(f"({_as_sql(self._connection, [one])})" for one in conditions) or "true"
+            alias = quoted(scan["from_table"]["alias"] or TABLE)
+            queries.append(f"select {', '.join(['origin', *keys])} from {TABLE} as {alias} where {where}")  # noqa: S608  the user's own SQL
+        return " union all ".join(queries)
 
 
 def _as_sql(connection: duckdb.DuckDBPyConnection, expressions: list[Node]) -> str:

@@ -88,6 +88,11 @@ def test_a_star_keeps_the_plain_column():
     assert (sorted(row[-2] for row in rows), warnings) == ([18, 22, 70], "")
 
 
+@pytest.mark.parametrize("source", ["readings", "(from readings)"])
+def test_the_table_can_be_copied_to_a_file(source, tmp_path):
+    assert ask(f"copy {source} to '{tmp_path / 'all.csv'}'", SITE) == ([(4,)], "")
+
+
 def test_a_comparison_of_two_units_with_one_number_warns():
     rows, warning = ask("select topic from readings where v > 30", SITE)
     assert (rows, warning) == ([("us/1",)], "v is compared in the units °C and °F alike; select one with --topic")
