@@ -68,7 +68,8 @@ class AlarmSection(Section):
     """How long the value must be out of range before the alarm fires. The alarm clears once the value has been back in
     range for this duration."""
     margin: Number = None
-    """Hysteresis (deadband). With `above: 30` and `margin: 2`, the value must fall below 28 to clear the alarm."""
+    """Hysteresis (deadband). With `above: 30` and `margin: 2`, the value must fall below 28 to clear the alarm.
+    Without this key, four hours on the normal side of the threshold also clear it."""
     missing_after: Annotated[int, _TIME_OR_NEVER] | None = None
     """A `missing` alarm fires if messages keep arriving, but the field has no valid value for this long.
     `never` disables the `missing` alarm."""

@@ -17,7 +17,7 @@ HYSTERESIS = 0.02  # the default margin of an alarm, as a share of its threshold
 
 class Finding(NamedTuple):
     reader: str
-    fault: str  # such as "wrong value", "missing" or "twice"
+    fault: str  # such as "incorrect value", "missing" or "twice"
     detail: str
 
 
@@ -82,7 +82,7 @@ class Readers:
     def _compare(self, reader: str, found: float | None, true: float | None, what: str) -> None:
         self.compared[reader] += 1
         if _differ(found, true):
-            self.note(reader, "wrong value", f"{what} is {found}, but should be {true}")
+            self.note(reader, "incorrect value", f"{what} is {found}, but should be {true}")
 
     def _describe(self, sensor: Sensor, reading: Reading) -> str:
         return f"{sensor.topic} {json.dumps(reading.sent)} in log {self._operator.stored_by[reading].log}"
@@ -207,7 +207,7 @@ class Readers:
                 answer = self._site.ask("history", topic=sensor.topic, field=name, points="all")
                 self.compared["refusal"] += 1
                 if answer.status != 422:
-                    self.note("chart", "wrong value", f"{name} of {sensor.topic} mixes two units")
+                    self.note("chart", "incorrect value", f"{name} of {sensor.topic} mixes two units")
                 elif not any(log in answer.body.decode() for log in former_logs):
                     self.note("chart", "no advice", f"none of {former_logs} is in {answer.body.decode()}")
 

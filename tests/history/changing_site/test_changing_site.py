@@ -54,7 +54,7 @@ def test_each_reader_is_caught_if_the_operator_misses_a_firmware_update(run):
     for _ in range(4):
         run.upload(hours=2)
     faults = faults_of(run, run.families * 2)
-    readers = {reader for reader, fault in faults if fault == "wrong value"}
+    readers = {reader for reader, fault in faults if fault == "incorrect value"}
     assert readers >= {"chart", "steps", "held", "SQL", "export", "last value", "sink"}
     assert readers & {"increase", "consumption"}
     assert ("alarm", "no alarm") in faults
