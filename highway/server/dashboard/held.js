@@ -62,11 +62,12 @@ export async function withHeldValues({ from_ms: fromMs, series }, ask) {
     .map((one) => ({ ...one, points: [], messages: 0, missing: 0, outside_valid: 0, unconverted: 0, corrections: [], all_corrected: false }));
   return [...series, ...unchanged].map((one) => {
     const before = held.get(one.topic);
-    if (before?.field !== one.field || before.unit !== one.unit) return one;
-    const { isState, last, points: [{ value, time }] } = before;
-    // Messages that omit the field, such as a Last Will, don't show whether it has states or numbers.
-    const ofOmitted = isState && one.messages > 0 && one.missing === one.messages && { isState, last, limits: {} };
-    return ofOmitted || isState === one.isState ? { ...one, ...ofOmitted, held: value, heldMs: time } : one;
+    if (before?.field !== one.field) return one;
+    const { isState, last, unit, points: [{ value, time }] } = before;
+    // Messages that omit the field, such as a Last Will, show neither its SenML unit nor whether it has states or numbers.
+    const isOmitted = one.messages > 0 && one.missing === one.messages;
+    const inRange = isOmitted ? { ...one, unit: one.unit ?? unit, ...(isState && { isState, last, limits: {} }) } : one;
+    return inRange.unit === unit && inRange.isState === isState ? { ...inRange, held: value, heldMs: time } : one;
   });
 }
 

@@ -19,6 +19,7 @@ HOUR, DAY = 3600, 86_400
 TEXT, DATED = {"type": "text"}, {"time_field": "ts"}
 TOPICS = [
     {"topic": "press/+", "log": "press", "only_changes": True, "fields": {"state": TEXT, "fault": TEXT}, **DATED},
+    {"topic": "tank", "log": "tank", "only_changes": True, "readings": "senml"},
     {"topic": "door/listed", "log": "listed", "fields": ["contact"], **DATED},
     {"topic": "door/edited", "log": "edited", "fields": ["contact"], **DATED},
     {"topic": "door/words", "log": "words", "fields": ["contact"], **DATED},
@@ -56,6 +57,7 @@ READINGS = {
     "press/a": [at(-30, state="RUN", running=True, oil=1.5), at(24 + 19 / 6, state="IDLE", running=False, oil=2.5)],
     "press/idle": [at(-30, state="x" * 250, running=True, oil=2**60)],
     "press/dead": [at(-30, state="RUN"), at(12, online=False)],
+    "tank": [[{"n": "level", "u": "m", "v": 2.5, "t": START - HOUR}], [{"n": "pump", "vb": True, "t": START + HOUR}]],
     "door/listed": [at(1, contact=True), at(2, contact=False)],
     "door/words": [at(1, contact="open"), at(2, contact="closed")],
     "door/typed": [at(1, contact=True), at(2, contact=False)],
@@ -187,13 +189,20 @@ def test_a_chart_that_includes_the_present_shows_new_readings(broker, hurried, q
         ("topic=press/a&field=running&field=oil", [["1", "0", "0"], ["1.5", "2.5", "2.5"]]),
         ("topic=press/idle&field=state&field=oil", [["x" * 250] * 3, [str(2**60)] * 3]),
         ("topic=press/dead&field=state", [["RUN", "", ""]]),
+        ("topic=tank&field=level", [["2.5"] * 3]),
     ],
-    ids=["text", "numbers", "unchanged", "offline"],
+    ids=["text", "numbers", "unchanged", "offline", "omitted with its unit"],
 )
 def test_a_table_of_last_values_has_those_that_hold(page, query, columns):
     chart(page, f"{query}&step=1d&aggregate=last")
     _, *rows = download_rows(page, "Download table")
     assert [list(column) for column in zip(*rows, strict=True)][1:] == columns
+
+
+def test_a_senml_value_holds_while_only_other_names_are_sent(page):
+    chart(page, "topic=tank&field=level")
+    expect(page.locator(".legend .muted")).to_have_text("m")
+    expect(page.locator(".plot canvas")).to_be_visible()
 
 
 def test_a_last_value_is_not_drawn_while_its_device_is_offline(page):
