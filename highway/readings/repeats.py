@@ -9,8 +9,8 @@ a span for one list, of which any items can be repeats. It also finds those amon
 
 from array import array
 from collections import defaultdict, deque
-from collections.abc import Hashable, Iterable, Sequence
-from itertools import groupby
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+from itertools import accumulate, groupby, pairwise
 from typing import Any
 
 from highway.descriptions import Description
@@ -30,12 +30,35 @@ _BLOCKS = 8
 type _ByTime = dict[int, list[Any]]
 
 
+class _Messages:
+    """The timestamps and hashes of a topic's last messages. The arrays are flat, because a search may meet 10,000 topics."""
+
+    def __init__(self) -> None:
+        self._times, self._hashes = array("q"), array("q")  # of each reading
+        self._lengths, self._newest = array("I"), array("q")  # of each message
+
+    def append(self, times: array[int], hashes: array[int]) -> None:
+        if len(self._lengths) == _MESSAGES:
+            length = self._lengths.pop(0)
+            del self._times[:length], self._hashes[:length], self._newest[0]
+        self._times += times
+        self._hashes += hashes
+        self._lengths.append(len(times))
+        self._newest.append(max(times))
+
+    def reaching(self, time_ms: int) -> Iterator[tuple[array[int], array[int]]]:
+        """Yield the timestamps and hashes of each message that has a reading at this time or later."""
+        for newest_ms, (start, end) in zip(self._newest, pairwise(accumulate(self._lengths, initial=0)), strict=True):
+            if newest_ms >= time_ms:
+                yield self._times[start:end], self._hashes[start:end]
+
+
 class _Topic:
     """The last readings of one topic, in a compact form. They are compared only with readings that aren't newer."""
 
     def __init__(self) -> None:
         self.newest_ms = -1
-        self.messages: deque[tuple[int, array[int], array[int]]] = deque(maxlen=_MESSAGES)  # newest time, times, hashes
+        self.messages = _Messages()
         self.blocks: deque[tuple[int, bytes]] = deque(maxlen=_BLOCKS)  # the first offset of its span, payload
         self.span = range(0)  # the offsets of the last blocks; those of one span are consecutive
 
@@ -86,9 +109,8 @@ class Repeats:
             own_times, hashes = array("q", map(times.__getitem__, own)), array("q", map(all_hashes.__getitem__, own))
             if min(own_times) <= known.newest_ms:
                 new.difference_update(map(own.__getitem__, self._repeats_in(readings.select(own), own_times, hashes)))
-            newest_ms = max(own_times)
-            known.newest_ms = max(known.newest_ms, newest_ms)
-            known.messages.append((newest_ms, own_times, hashes))
+            known.newest_ms = max(known.newest_ms, *own_times)
+            known.messages.append(own_times, hashes)
         return sorted(new)
 
     def _repeats_in(self, message: Columns, times: Sequence[int], hashes: Sequence[int]) -> list[int]:
@@ -96,11 +118,11 @@ class Repeats:
         # `split` gives a subclass of bytes to a payload that is no item of the configured list.
         if type(message.payloads[0]) is not bytes or not variants.of_topic(self._description, topic).readings:
             return []
-        known, oldest_ms = self.topics[topic], min(times)
+        known = self.topics[topic]
+        overlapping = list(known.messages.reaching(min(times)))
         in_messages: _ByTime = {}
-        for newest_ms, earlier_times, earlier_hashes in known.messages:
-            if newest_ms >= oldest_ms:
-                in_messages |= _by_time(zip(earlier_times, earlier_hashes, strict=True))
+        for earlier_times, earlier_hashes in overlapping:
+            in_messages |= _by_time(zip(earlier_times, earlier_hashes, strict=True))
         repeated = _repeated(times, hashes, in_messages)
         others = [time_ms for time_ms in times if time_ms not in in_messages]
         if others and (in_blocks := known.in_blocks(others)):
@@ -108,7 +130,7 @@ class Repeats:
         arrival_ms = arrival_times(message)[0]  # the time of a reading without a timestamp
         old = [row for row, time_ms in enumerate(times) if time_ms <= known.newest_ms and time_ms != arrival_ms]
         old_hashes = array("q", map(hashes.__getitem__, old))
-        is_evident = len({times[row] for row in old}) > 1 or any(old_hashes == whole for *_, whole in known.messages)
+        is_evident = len({times[row] for row in old}) > 1 or any(old_hashes == whole for _, whole in overlapping)
         return old if is_evident and repeated.issuperset(old) else []
 
 
