@@ -20,6 +20,9 @@ def listed(*items, **beside):
     return {"data": [item(*one) for one in items], **beside}
 
 
+UNEQUAL_LISTS = [listed(*[(3 * number + at, 1) for at in range(1 + 2 * (number % 2))]) for number in range(130)]
+
+
 async def answers(site, folder):
     """Return the sum and the last value of the API, after checking that SQL has the same sum."""
     found = [await chart(site, topic="a", field="v", aggregate=one) for one in ("sum", "last")]
@@ -65,6 +68,7 @@ def test_only_a_resent_item_counts_once(tmp_path, messages, total, last, spans_e
     [
         pytest.param([listed((1, 1)), listed((2, 1))] * 2, 2, id="lists of one item"),
         pytest.param([listed((1, 1)), listed((1, 1), (2, 1))], 2, id="one item, resent with the next"),
+        pytest.param([*UNEQUAL_LISTS, UNEQUAL_LISTS[-90]], 260, id="after more lists than are compared"),
         pytest.param([listed((1, 1), (2, 1), (5, 1)), listed((1, 1), (2, 1), (4, 1))], 6, id="two lanes without an id"),
     ],
 )
