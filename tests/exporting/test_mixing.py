@@ -48,6 +48,18 @@ MEANS = [("eu/1", 19), ("eu/2", 22), ("us/1", 70)]
         "create table t as select v from readings; select avg(v) from t",
         "set variable part = '/1'; select avg(v) from readings where contains(topic, getvariable('part'))",
         "pivot readings on qos using avg(v) group by log",
+        "with m as (select topic, avg(v) as mean from readings group by all) from m order by mean desc limit 1",
+        "select distinct on (time::date) topic, v from readings order by time::date, v desc",
+        "select avg(v) from (select * replace ('a' as topic) from readings) group by topic",
+        "with r(topic, v) as (select log, v from readings) select avg(v) from r group by topic",
+        "with readings as (select 'a' as topic, v from readings) select avg(v) from readings group by topic",
+        "select max(time) over () from (select v as time from readings)",
+        "select m from (select topic, avg(v) over () as m from readings) where topic = 'eu/1'",
+        "select v - (select avg(v) from readings where topic = 'us/1') from readings where topic = 'eu/1'",
+        "select a.v - b.v from readings a join readings b using (time)",
+        "select avg(v) from readings left join (select topic from readings where false) n using (topic) group by n.topic",
+        "select avg(v) from (select topic, v from readings union all select log, v from readings) group by topic",
+        "select v from readings where topic = 'eu/1' union select v from readings order by v limit 1",
         "summarize readings",
         "summarize select v from readings",
     ],
@@ -74,12 +86,43 @@ def test_a_statement_that_would_mix_units_is_refused_with_the_columns_to_write(s
             [(22,)],
         ),
         ("select max(v) over (partition by topic) from readings order by topic", [(20,), (20,), (22,), (70,)]),
+        ("select topic, avg(v) from (select distinct topic, time, v from readings) group by topic order by 1", MEANS),
+        ("with r as (from readings where qos = 0) select topic, avg(v) from r group by all order by 1", MEANS),
+        ("with r as (from readings) select avg(v) from r where r.topic like 'eu/%'", [(20,)]),
+        (
+            "select topic, avg(v) from readings where time = (select max(time) from readings) group by 1 order by 1",
+            MEANS,
+        ),
+        (
+            (
+                "with steps as (select topic, v - lag(v) over (partition by topic order by v) as step from readings) "
+                "select topic, max(step) from readings join steps using (topic) group by all order by 1"
+            ),
+            [("eu/1", 2), ("eu/2", None), ("us/1", None)],
+        ),
+        (
+            (
+                "select avg(v) from readings where topic like 'eu/%' union all "
+                "select avg(v) from readings where topic like 'us/%' order by 1"
+            ),
+            [(20,), (70,)],
+        ),
+        ("select v, count(*) over () from readings order by v", [(18, 4), (20, 4), (22, 4), (70, 4)]),
+        ("select distinct on (topic) v from readings order by topic, v desc", [(20,), (22,), (70,)]),
         ('select avg("v[°C]") as v, avg("v[°F]") from readings', [(20, 70)]),
         ('select avg(coalesce("v[°C]", ("v[°F]" - 34) / 1.8)) from readings', [(20,)]),
     ],
 )
 def test_a_statement_that_keeps_units_apart_gets_its_result(statement, rows):
     assert ask(statement, SITE) == (rows, "")
+
+
+@pytest.mark.parametrize("join", ["join {} n using (topic)", "left join {} n on r.topic = n.topic"])
+def test_a_join_with_the_names_of_the_topics_keeps_them_apart(join, tmp_path):
+    (names := tmp_path / "names.csv").write_text("topic,name\neu/1,hall\neu/2,yard\nus/1,shed\n")
+    joined = join.format(f"'{names}'")
+    statement = f"select name, avg(v) from readings r {joined} group by r.topic, name order by 1"  # noqa: S608
+    assert ask(statement, SITE) == ([("hall", 19), ("shed", 70), ("yard", 22)], "")
 
 
 def test_a_star_keeps_the_plain_column():
