@@ -121,7 +121,7 @@ def test_a_statement_that_keeps_units_apart_gets_its_result(statement, rows):
 def test_a_join_with_the_names_of_the_topics_keeps_them_apart(join, tmp_path):
     (names := tmp_path / "names.csv").write_text("topic,name\neu/1,hall\neu/2,yard\nus/1,shed\n")
     joined = join.format(f"'{names}'")
-    statement = f"select name, avg(v) from readings r {joined} group by r.topic, name order by 1"  # noqa: S608
+    statement = f"select name, avg(v) from readings r {joined} group by r.topic, name order by 1"
     assert ask(statement, SITE) == ([("hall", 19), ("shed", 70), ("yard", 22)], "")
 
 
