@@ -146,7 +146,7 @@ export class ForwarderPage extends DetailPage {
         listCard("Rejected topics, which are retried", one.waiting_topics, rejectedParts),
         listCard("Dead letters", one.set_aside_offsets, deadLetterParts, one.set_aside ? null : "None."),
         listCard("Dead letters from the other broker", one.set_aside_incoming ?? [], rejectedParts),
-        listCard("Backlog by log", backlogsByLog(one), backlogParts),
+        one.state !== "on hold" && listCard("Backlog by log", backlogsByLog(one), backlogParts),
       ],
     };
   }

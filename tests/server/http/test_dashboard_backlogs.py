@@ -3,9 +3,12 @@
 import pytest
 from playwright.sync_api import expect
 
+from tests.harness.broker_process import free_port
 from tests.harness.raw_client import RawClient
+from tests.server.consent.renaming import leave_backlog, new_site, objection, to_web  # noqa: F401  a fixture
 from tests.server.health.conftest import site  # noqa: F401  a fixture
 from tests.server.health.full_other import send_images, shrink_other
+from tests.sinks.conftest import web  # noqa: F401  a fixture
 
 pytestmark = pytest.mark.slow
 
@@ -27,3 +30,13 @@ def test_the_overview_marks_a_backlog_and_the_page_of_the_log_names_its_reader(s
     expect(fact).to_contain_text(f", for session {MARKUP}")
     site.command("sessions", "drop", MARKUP)
     expect(fact).to_have_count(0)
+
+
+def test_the_backlog_of_a_sink_on_hold_is_not_called_retained_messages(new_site, web, show):  # noqa: F811
+    port = free_port()
+    broker = new_site(sinks={"old": to_web(web)}, http={"port": port})
+    leave_backlog(broker)
+    objection(broker, "start", sinks={"new": to_web(web)})
+    page = show("#/forwarding/new", port)
+    expect(page.locator(".facts div", has_text="Backlog").locator("dd")).to_contain_text("4")
+    assert "in no log" not in page.inner_text("body")
