@@ -172,8 +172,8 @@ def _pairs_topics(node: Node) -> bool:
     if node.get("type") != "JOIN":
         return False
     equalities = (one for one in _conjuncts(node["condition"]) if one["type"] == "COMPARE_EQUAL")
-    matched = [[one[side].get("column_names", [""])[-1] for side in ("left", "right")] for one in equalities]
-    is_by_topic = ["topic", "topic"] in matched or "topic" in node["using_columns"]
+    sides = ([one[side].get("column_names", [""]) for side in ("left", "right")] for one in equalities)
+    is_by_topic = "topic" in node["using_columns"] or any(a != b and a[-1] == b[-1] == "topic" for a, b in sides)
     return not is_by_topic or node["join_type"] not in ("INNER", "LEFT")
 
 

@@ -57,6 +57,7 @@ MEANS = [("eu/1", 19), ("eu/2", 22), ("us/1", 70)]
         "select m from (select topic, avg(v) over () as m from readings) where topic = 'eu/1'",
         "select v - (select avg(v) from readings where topic = 'us/1') from readings where topic = 'eu/1'",
         "select a.v - b.v from readings a join readings b using (time)",
+        "select a.v - b.v from readings a join readings b on a.topic = a.topic",
         "select avg(v) from readings left join (select topic from readings where false) n using (topic) group by n.topic",
         "select avg(v) from (select topic, v from readings union all select log, v from readings) group by topic",
         "select v from readings where topic = 'eu/1' union select v from readings order by v limit 1",
