@@ -97,7 +97,8 @@ class Mixing:
         for keys, query in self._groupings:
             key = f"row({_as_sql(self._connection, keys)})::varchar" if keys else "''"
             columns.append(f"(select {key} {self._selection(query)} and origin = listed.origin)")
-        selected = " union ".join(f"select origin {self._selection(scan)}" for scan in self._scans or [None])
+        selections = list(map(self._selection, self._scans)) or [self._selection(None)]
+        selected = " union ".join(f"select origin {one}" for one in selections)
         return f"select {', '.join(columns)} from ({selected}) as listed"  # noqa: S608  the user's own SQL
 
     def _selection(self, query: Node | None) -> str:
